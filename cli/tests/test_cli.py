@@ -451,7 +451,6 @@ def test_the_version_is_printed_before_any_large_import() -> None:
         "schedule x --timeout nan",
         "schedule x --timeout 0",
         "load x --replicas 0",
-        "load x --replicas 1 --worker w",
         "up --workers 0",
         "up --workers 3 --coordinator-port 8001",
         "up --base-worker-port 65534",

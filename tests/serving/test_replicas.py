@@ -99,6 +99,8 @@ def test_conversations_keep_to_their_replicas_and_survive_the_loss_of_one(tmp_pa
         (worker,) = json.loads(roost("state", "--json"))["workers"]
         assert sorted(each["gpus"] for each in worker["models"][0]["replicas"]) == [["gpu0"], ["gpu1"]]
         assert "[replica 2]" in roost("logs", "m")
+        assert "2 replicas" in roost("models")
+        assert [each["replicas"] for each in http.get(http.base_url.join("/api/ps")).json()["models"]] == [2]
 
         for lines in stream_through_kills(http, servers(gpus)[1]):
             assert lines[-1] == "data: [DONE]"
@@ -115,10 +117,12 @@ def test_commands_count_and_show_the_replicas_of_a_model_that_must_be_downloaded
         bounded = f'[models.few]\nsource = "path:{file}"\nmax_copies = 1\n[models.many]\nsource = "path:{file}"\nmin_copies = 3\n'
         models.write_text(f'[models.m]\nsource = "{hub.address}/m.gguf"\n{bounded}')
         with serving(tmp_path, models, ROOST_COORDINATOR_PLANS="copies") as server:
-            server.roost("load", "m", "--replicas", "2")
+            assert "can hold 2" in server.roost("load", "m", "--replicas", "3", "--worker", "worker-1", code=5)
+            server.roost("load", "m", "--replicas", "2", "--worker", "worker-1")
             assert list(map(len, servers(gpus))) == [1, 1]
             server.roost("generate", "m", "ba", "--max-tokens", "2", "--request-id", "mine")
-            assert " #" in server.roost("explain", "mine")
+            assert {"#1", "#2"} <= set(server.roost("explain", "mine").split())
+            assert "2 replicas" in server.roost("models", "show", "m")
             rows = [line for line in server.roost("top", "--gpus", "--once").splitlines() if line.startswith("gpu")]
             assert sorted(row.split()[-1] for row in rows) == ["#1", "#2"]
             assert "max_copies" in server.roost("load", "few", "--replicas", "2", code=5)
@@ -128,3 +132,27 @@ def test_commands_count_and_show_the_replicas_of_a_model_that_must_be_downloaded
             while not (steps := json.loads(server.roost("plan", "bounds", "--do", "--json"))["steps"]):
                 pass
             assert [(each["worker_id"], each["model"], each.get("failure") or "") for each in steps] == [("worker-1", "many", "")]
+            assert "min_copies" in server.run("unload", "many").stderr
+
+
+def test_a_crash_is_reported_and_a_group_and_a_drain_cover_both_replicas(tmp_path, monkeypatch):
+    gpus = StandInGpus(tmp_path / "gpus", [CARD] * 2).install(monkeypatch)
+    source = f'source = "path:{write_tiny_gguf(tmp_path / "m.gguf", trained=8192, only_words=True)}"'
+    models = tmp_path / "models.toml"
+    models.write_text(f'[models.m]\n{source}\n[models.wide]\n{source}\ngpus = 3\n[groups.any]\nmodels = ["m"]\n')
+    with serving(tmp_path, models) as server, ThreadPoolExecutor(12) as pool:
+        refused = pool.submit(server.run, "generate", "wide", "ba")
+        server.roost("load", "m", "--replicas", "2")
+        assert {each.status_code for each in pool.map(server.complete, ["any"] * 24)} == {200}
+        server.roost("drain", "worker-1")
+        server.roost("drain", "worker-1", "--resume")
+        assert list(map(len, servers(gpus))) == [1, 1]
+
+        os.kill(*servers(gpus)[1], signal.SIGKILL)
+        while "crashed" not in server.run("doctor").stdout:
+            pass
+        assert server.complete("any").status_code == 200
+        server.roost("load", "m", "--replicas", "2")
+        while "crashed" in server.run("doctor").stdout:
+            pass
+        assert "wide" in refused.result().stderr

@@ -181,7 +181,7 @@ async def test_the_callers_deadline_takes_precedence_over_the_configured_timeout
 @pytest.mark.parametrize(
     ("fields", "code", "reason", "message_part"),
     [
-        ({"replicas": 2, "worker_id": "worker-1"}, Code.INVALID_ARGUMENT, "INVALID_FIELD", "together with worker_id"),
+        ({"replicas": 2, "worker_id": "worker-1"}, Code.UNAVAILABLE, "NO_WORKERS", "worker-1"),
         ({"replicas": -1}, Code.INVALID_ARGUMENT, "INVALID_FIELD", "replicas"),
         ({"model": ""}, Code.INVALID_ARGUMENT, "INVALID_FIELD", "model"),
         ({"model": "sim-aa"}, Code.NOT_FOUND, "UNKNOWN_MODEL", "sim-a"),

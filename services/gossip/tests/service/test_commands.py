@@ -233,7 +233,7 @@ async def test_an_empty_command_is_rejected() -> None:
 @pytest.mark.parametrize(
     ("fields", "code", "reason"),
     [
-        ({"replicas": 2, "worker_id": "worker-1"}, Code.INVALID_ARGUMENT, "INVALID_FIELD"),
+        ({"replicas": 2, "worker_id": "worker-1"}, Code.UNAVAILABLE, "NO_WORKERS"),
         ({"model": "sim-aa"}, Code.NOT_FOUND, "UNKNOWN_MODEL"),
         ({"worker_id": "worker-9"}, Code.NOT_FOUND, "UNKNOWN_WORKER"),
         ({"replicas": 3}, Code.UNAVAILABLE, "NO_WORKERS"),

@@ -5,6 +5,7 @@ import json
 import os
 import signal
 
+import httpx
 import pytest
 from gpu_worker import CARD, gpu_worker, holders, preset, seen_by, server
 from server_worker import eventually
@@ -45,6 +46,9 @@ async def test_each_replica_has_its_own_gpu_and_the_report_adds_them_up(tmp_path
         status = running.reporter.state().models["m"]
         assert sorted(status.footprint.cards) == [0, 1]
         assert status.max_parallel == 2 * status.replicas[0].max_parallel
+        async with httpx.AsyncClient(trust_env=False) as http:
+            while 'roost_model_replicas{model="m"} 2.0' not in (await http.get(f"http://127.0.0.1:{running.metrics_port}/metrics")).text:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
         assert any(line.startswith("[replica 2] ") for line in running.runtime.host.logs.get("m").since(0))
         with pytest.raises(NoCapacity):
             await running.runtime.load(numbered("m", 3))
@@ -110,7 +114,7 @@ async def test_a_crash_leaves_the_model_healthy_and_its_sibling_serves(tmp_path,
             await ask(running, prompt="crash", replica=1)
         assert raised.value.has_other_replica
         assert (await ask(running, replica=1))["pid"] == second
-        assert not running.reporter.state().failing
+        assert list(running.reporter.state().failing) == [further_replicas("m")]
 
 
 async def test_the_requests_of_a_replica_that_fails_to_start_go_to_its_sibling(tmp_path, gpus):

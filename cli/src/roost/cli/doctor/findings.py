@@ -94,7 +94,7 @@ def _check_replicas(state: WorkerState) -> Iterator[Finding]:
     for name, failure in state.failing.items():
         if name != (model := model_of(name)):
             yield warning(
-                f"{label_of(name)} did not start on {state.node_id}: {failure.why}",
+                f"{label_of(name)} has failed on {state.node_id}: {failure.why}",
                 f"see `roost logs {model}`; `roost unpin {model}` ends the attempts of a pin",
             )
     for label, status in [each for each in labelled(state.models) if each[1].overdue_s]:

@@ -36,6 +36,8 @@ def fit_lines(fits: Sequence[ModelFit], *, is_one_machine: bool = False) -> Iter
 
 def _shape(fit: ModelFit) -> str:
     state = "loaded with" if fit.is_loaded else "needs this for"
+    if fit.replicas > 1:
+        state = f"{fit.replicas} replicas, the first with"
     slots = f"{fit.slots} {'slot' if fit.slots == 1 else 'slots'}"
     tokens = f"{fit.context_tokens:,} {'token' if fit.context_tokens == 1 else 'tokens'}"
     context = f" and {tokens} of context" if fit.context_tokens else ""

@@ -13,6 +13,7 @@ from roost.cli.output.tables import (
     gpu_total_text,
     model_list,
     pools_table,
+    queued_total,
     residents_text,
     size_text,
     tiers_table,
@@ -42,7 +43,7 @@ def why_not_serving(state: ClusterState) -> str:
 def machine_view(state: ClusterState) -> Group:
     """Render the totals, the loaded models and their memory and, where applicable, tables of GPU memory and of stored models."""
     totals = f"{state.total_requests} requests · model cache hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts"
-    parts: list[RenderableType] = [Text(f"{totals} · queue {state.total_queue_depth}{gpu_total_text(state)}")]
+    parts: list[RenderableType] = [Text(f"{totals} · queue {queued_total(state)}{gpu_total_text(state)}")]
     if problem := why_not_serving(state):
         parts.append(Text(problem, style="red"))
     for worker in state.workers:
@@ -65,5 +66,5 @@ def _state_text(snapshot: ModelSnapshot) -> str:
     if snapshot.passed_over:
         return f"fails: {printable(snapshot.passed_over[0].why)}"
     if snapshot.ready_on:
-        return "loaded"
+        return f"loaded, {snapshot.replicas} replicas" if snapshot.replicas > 1 else "loaded"
     return "loading" if snapshot.loading_on else "-"

@@ -126,12 +126,17 @@ def without_columns(new_table: Table, headers: Sequence[str]) -> Table:
     return smaller
 
 
+def queued_total(state: ClusterState) -> int:
+    """Count the requests that wait, on workers and in the scheduler."""
+    return state.total_queue_depth + sum(each.queued for each in state.models)
+
+
 def totals_line(state: ClusterState) -> str:
     """Summarize the cluster in one line."""
     return (
         f"{state.active_workers} active of {len(state.workers)} workers · {state.total_requests} requests · "
         f"model cache hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts · {state.joins} joins · "
-        f"queue {state.total_queue_depth}{gpu_total_text(state)} · policy {state.policy or '-'}"
+        f"queue {queued_total(state)}{gpu_total_text(state)} · policy {state.policy or '-'}"
     )
 
 
@@ -252,7 +257,8 @@ def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
     fails = ("FAILS ON",) if any(snapshot.passed_over for snapshot in models) else ()
 
     def workers_of(snapshot: ModelSnapshot) -> list[str]:
-        cells = [", ".join(snapshot.ready_on), ", ".join(snapshot.loading_on)]
+        count = f" ({snapshot.replicas} replicas)" if snapshot.further_replicas else ""
+        cells = [", ".join(snapshot.ready_on) + count, ", ".join(snapshot.loading_on)]
         if fails:
             cells.append("; ".join(map(backoff_text, snapshot.passed_over)))
         return cells

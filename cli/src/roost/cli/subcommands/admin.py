@@ -132,8 +132,6 @@ def load(
     as_json: AsJson = False,
 ) -> None:
     """Load MODEL on one or more workers or GPUs, and wait until it is ready. Ctrl-C cancels the load."""
-    if replicas is not None and worker:
-        raise typer.BadParameter("give --replicas or --worker, not both")
     if replicas is not None and replicas < 1:
         raise typer.BadParameter(f"--replicas must be 1 or more (got {replicas})")
 
@@ -143,6 +141,8 @@ def load(
             loading = in_any_case(client, model, partial(client.load_model, replicas=replicas or 0, worker_id=worker, pin=pin))
             outcomes = await with_fetch_progress(loading, client, model, timeout if is_default else None, is_shown=not as_json)
             await _show_outcomes(client, model, outcomes, done="ready", unchanged="already loaded", as_json=as_json)
+            if not as_json and (replicas or 1) > len(outcomes):
+                print(f"At least {replicas} replicas are ready; `roost state` shows their GPUs.")
 
     run(main, as_json=as_json)
 
@@ -165,8 +165,19 @@ def unload(
         async with connection.client(long_timeout_s=timeout) as client:
             outcomes = await in_any_case(client, model, partial(client.unload_model, worker_id=worker, when_free=when_free))
             await _show_outcomes(client, model, outcomes, done="unloaded", unchanged="was not loaded", as_json=as_json)
+            await _warn_of_reload(client, model)
 
     run(main, as_json=as_json)
+
+
+async def _warn_of_reload(client: RoostClient, model: str) -> None:
+    """Say that the scheduler will load an unloaded model again, if its entry has a minimum."""
+    with suppress(RoostError, TimeoutError):
+        async with asyncio.timeout(STATUS_TIMEOUT_S):
+            description = await in_any_case(client, model, client.admin.describe)
+        for setting in description.settings:
+            if setting.key == "min_copies":
+                print_stderr(f"note: its entry has min_copies = {setting.value_json}, so Roost loads it again if fewer replicas are left")
 
 
 @calls_cluster

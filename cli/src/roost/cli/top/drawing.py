@@ -9,7 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from roost.cli.output.one_machine import why_not_serving
-from roost.cli.output.tables import gpu_total_text
+from roost.cli.output.tables import gpu_total_text, queued_total
 from roost.cli.top.rows import GPU_COLUMNS, MODEL_COLUMNS, TopRow, worker_columns
 from roost.cli.top.view_state import HELP, ViewState
 from roost.client.results import ClusterState
@@ -53,7 +53,7 @@ def _totals(state: ClusterState, rate_per_s: float, view: ViewState) -> Text:
         line.append(" · ")
     elif problem := why_not_serving(state):
         line.append(f"{problem} · ", style="red")
-    line.append(f"{rate} req/s · hits {hits} · queue {state.total_queue_depth}{gpu_total_text(state)}")
+    line.append(f"{rate} req/s · hits {hits} · queue {queued_total(state)}{gpu_total_text(state)}")
     if not view.is_one_machine:
         line.append(f" · {state.plane.value}")
     if view.is_paused:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from roost.cli.output.tables import percent_text, size_text, stored_text
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
+from roost.cluster.models.replica_names import further_replicas
 from roost.cluster.models.replicas import labelled, replica_on
 from roost.cluster.models.tier_use import tier_uses
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelStatus
@@ -146,6 +147,7 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot], *, is
     stored = {
         worker.state.node_id: model for worker in workers if (model := worker.state.stored.get(name)) and worker.liveness is Liveness.LIVE
     }
+    queued += snapshot.queued
     cells = (
         Cell(name, name),
         *(Cell(str(count), count) for count in (snapshot.replicas, len(snapshot.loading_on), running, queued)),
@@ -160,9 +162,12 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot], *, is
     ]
     if is_one_machine:
         places = [*(use.label for use in tier_uses(stored)), *(f"fails: {each.why}" for each in snapshot.passed_over)]
+    key = further_replicas(name)
+    failed = [(each.state.node_id, each.state.failing[key].why) for each in workers if key in each.state.failing]
+    places += [f"a replica has failed{'' if is_one_machine else f' on {node_id}'}: {why}" for node_id, why in failed]
     details = (
         f"engine {snapshot.model.engine}{', simulated' if snapshot.model.is_simulated else ''}",
         *((f"{'variant' if snapshot.model.is_variant else 'adapter'} of {snapshot.model.base}",) if snapshot.model.base else ()),
         *places,
     )
-    return TopRow(name, cells, details, is_unhealthy=bool(snapshot.passed_over))
+    return TopRow(name, cells, details, is_unhealthy=bool(snapshot.passed_over or failed))

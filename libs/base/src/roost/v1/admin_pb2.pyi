@@ -1239,6 +1239,7 @@ class ModelFit(_message.Message):
     HAS_MTP_HEAD_FIELD_NUMBER: _builtins.int
     DEVICE_FIELD_NUMBER: _builtins.int
     GPU_PROBLEM_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
     """The worker's node_id. Empty in a WorkerAnswer."""
     context_tokens: _builtins.int
@@ -1271,6 +1272,8 @@ class ModelFit(_message.Message):
     """Where the loaded model was observed to run: "gpu", "cpu" or "unknown". Empty: it is not ready, or the worker is older."""
     gpu_problem: _builtins.str
     """The driver's message, if the worker has lost a GPU that the model could use. Empty: none."""
+    replicas: _builtins.int
+    """The worker's ready replicas. The sizes are those of one. 0: none, or the worker is older."""
     @_builtins.property
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceMemory]:
         """The GPUs first, and RAM last. Empty: see `problem`, or the model runs in a remote server."""
@@ -1295,10 +1298,11 @@ class ModelFit(_message.Message):
         has_mtp_head: _builtins.bool = ...,
         device: _builtins.str = ...,
         gpu_problem: _builtins.str = ...,
+        replicas: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "device", b"device", "devices", b"devices", "gpu_layers", b"gpu_layers", "gpu_problem", b"gpu_problem", "has_mtp_head", b"has_mtp_head", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "device", b"device", "devices", b"devices", "gpu_layers", b"gpu_layers", "gpu_problem", b"gpu_problem", "has_mtp_head", b"has_mtp_head", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "replicas", b"replicas", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

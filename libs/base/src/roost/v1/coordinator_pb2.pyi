@@ -527,7 +527,7 @@ class LoadModelRequest(_message.Message):
     model: _builtins.str
     """Catalogue name, 1-128 characters. Required."""
     replicas: _builtins.int
-    """Target number of replicas, including existing ones, 1-1,000. 0: 1. Cannot be combined with worker_id."""
+    """Target number of replicas, including existing ones, 1-1,000. 0: 1. With worker_id, the number on that worker."""
     worker_id: _builtins.str
     """The worker to load it on. Empty: the least loaded workers."""
     pin: _builtins.bool

@@ -360,7 +360,7 @@ class RoostClient:
     async def load_model(
         self, model: str, *, replicas: int = 0, worker_id: str = "", pin: bool = False, on_behalf_of: str = ""
     ) -> tuple[WorkerOutcome, ...]:
-        """Load `model` on `worker_id`, or on `replicas` workers (0 means 1). Wait until it is ready, and return each replica's outcome.
+        """Load `replicas` replicas of `model` (0 means 1), all on `worker_id` if it is given. Wait, and return each worker's outcome.
 
         If this call is cancelled or times out, the load is cancelled too, unless other requests are waiting for the model. A caller with
         the role `gateway` passes the name of the administrator that it has authenticated as `on_behalf_of`.
@@ -368,7 +368,7 @@ class RoostClient:
         Raises InvalidField, UnknownModel, UnknownWorker, NoWorkers, ModelTooLarge, CommandFailed, WorkerUnreachable, CallTimedOut.
         """
         if not 0 <= replicas <= MAX_INT32:
-            raise InvalidField("replicas", f"must be 1-1000, or 0 for 1 (got {replicas})")
+            raise InvalidField("replicas", f"must be 1-1000 (got {replicas})")
         request = coordinator_pb2.LoadModelRequest(model=model, replicas=replicas, worker_id=worker_id, pin=pin)
         return await self._change_replicas(lambda channel: CoordinatorStub(channel).LoadModel, request, self._long_timeout_s, on_behalf_of)
 

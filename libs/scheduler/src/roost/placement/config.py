@@ -28,6 +28,7 @@ class SchedulerConfig:
     - `longest_wait_s`: queue timeout; a shorter request deadline also applies. Without an eligible worker, it is at most OUTAGE_S.
     - `capacity`, `waiting_per_slot`: the queue holds `capacity` requests, or `waiting_per_slot` per cluster slot if that is more.
     - `aging_s`: a queued request gains 1 priority level per `aging_s`.
+    - `is_one_machine`: no further worker can join, so a request does not wait for one.
     - `tuning`: the constants and rule switches of placement.
     """
 
@@ -44,6 +45,7 @@ class SchedulerConfig:
     waiting_per_slot: int = WAITING_PER_SLOT
     plans: tuple[str, ...] = DEFAULT_PLANS
     tuning: Tuning = DEFAULT_TUNING
+    is_one_machine: bool = False
 
     def __post_init__(self) -> None:
         if not 0.0 <= self.reservation_bound_s < math.inf:

@@ -118,6 +118,7 @@ class Decider:
             aging_s=config.aging_s,
             on_deferred=self.planner.on_deferred if self.planner.has_plans else None,
             longest_wait_s=config.longest_wait_s,
+            is_one_machine=config.is_one_machine,
         )
         self.background = BackgroundDispatcher(view, self.placer, self.dispatcher, confirm_s=config.reservation_bound_s)
         self.groups = GroupRouter(view, self.placer, self.dispatcher, self.planner)

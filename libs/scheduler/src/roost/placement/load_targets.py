@@ -30,7 +30,7 @@ _NEAREST_FIRST = tuple(StorageTier)
 
 @dataclass(frozen=True, slots=True)
 class LoadRequest:
-    """A request to have `replicas` replicas of `model` ready, or one on `worker_id` if it is set. Raises InvalidField."""
+    """A request to have `replicas` replicas of `model` ready, all on `worker_id` if it is set. Raises InvalidField."""
 
     model: str
     replicas: int = 1
@@ -40,7 +40,7 @@ class LoadRequest:
     def __post_init__(self) -> None:
         check_model_name(self.model)
         if not 1 <= self.replicas <= MAX_REPLICAS:
-            raise InvalidField("replicas", f"must be 1-{MAX_REPLICAS}, or 0 for 1 (got {self.replicas})")
+            raise InvalidField("replicas", f"must be 1-{MAX_REPLICAS} (got {self.replicas})")
         if self.worker_id:
             check_worker_name(self.worker_id, "worker_id")
 
@@ -68,9 +68,9 @@ def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[st
     """
     view.check_known(request.model)
     base = view.base_of(request.model)
-    if request.worker_id:
+    if request.worker_id and request.replicas == 1:
         return _single_target(view.entry(request.worker_id), request, base)
-    available = [entry for entry in view.entries.values() if entry.is_available and not view.is_imitated_on(entry, request.model)]
+    available = [entry for entry in _allowed(view, request) if entry.is_available and not view.is_imitated_on(entry, request.model)]
     offering = [entry for entry in available if base == request.model or view.model_on(entry, request.model) is not None]
     ready = [entry for entry in offering if entry.state.has_ready(base)]
     others = [entry for entry in offering if not entry.state.has_ready(base)]
@@ -103,7 +103,7 @@ def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[st
 def unsized_gpu_workers(view: ClusterView, request: LoadRequest) -> list[str]:
     """Return the workers with several GPUs that must download a model before they can say how many replicas they hold."""
     names = []
-    for entry in view.entries.values() if request.replicas > 1 else ():
+    for entry in _allowed(view, request) if request.replicas > 1 else ():
         known = view.model_on(entry, request.model)
         if known is None or known.can_replicate or known.base or len(entry.state.pools) <= 2 or not entry.is_available:
             continue
@@ -111,6 +111,10 @@ def unsized_gpu_workers(view: ClusterView, request: LoadRequest) -> list[str]:
         if tier in (StorageTier.HUB, StorageTier.FETCHING) and view.can_load(entry.node_id, request.model):
             names.append(entry.node_id)
     return sorted(names)[: request.replicas]
+
+
+def _allowed(view: ClusterView, request: LoadRequest) -> list[WorkerEntry]:
+    return [view.entry(request.worker_id)] if request.worker_id else list(view.entries.values())
 
 
 def _most_replicas(view: ClusterView, entry: WorkerEntry, model: str) -> int:
@@ -191,9 +195,13 @@ def _too_few_workers_error(
     capacities = [entry.state.memory_capacity_bytes for entry in available]
     if known is not None and capacities and not any(fits(known.size_bytes, capacity) for capacity in capacities):
         return ModelTooLarge(request.model, known.size_bytes, max(capacities))
+    requested = f"{request.replicas} replicas of {request.model} were requested"
+    most = ready + able + further
+    if request.worker_id:
+        limit = "" if further else _limit_on_gpus(view, available, request)
+        return NoWorkers(f"{requested}, but {request.worker_id} can hold {most} now{limit}")
     if further:
-        most = ready + able + further
-        return NoWorkers(f"{request.replicas} replicas of {request.model} were requested, but the workers' GPUs hold at most {most}")
+        return NoWorkers(f"{requested}, but the workers' GPUs hold at most {most}")
     return NoWorkers(
         f"{request.model} was requested on {request.replicas} worker(s): {ready} of {len(available)} available worker(s) have it ready and "
         f"{able} more can load it{_limit_on_gpus(view, available, request)}"

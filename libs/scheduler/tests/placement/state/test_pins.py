@@ -8,7 +8,7 @@ from placement_cases import GB, MODELS, Case, worker
 from roost.cluster.errors import ModelTooLarge, NoWorkers
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.placement.decision import Decision
-from roost.placement.queueing.dispatcher import UNPIN_S, Dispatcher
+from roost.placement.queueing.dispatcher import RELOAD_S, UNPIN_S, Dispatcher
 from roost.placement.registry import policy_names
 from roost.placement.request import PlacementRequest
 
@@ -70,6 +70,17 @@ def test_a_queued_request_that_pins_keep_out_fails_unless_an_unpin_was_on_its_wa
     case.view.apply(pinning("w", sequence=2, pinned=not is_unpinned, catalogue=None), UNPIN_S, is_streamed=True)
     [(_, result)] = dispatcher.bind(dispatcher.next_timer())
     assert isinstance(result, Decision) if is_unpinned else (isinstance(result, NoWorkers) and result.is_final and "phi-2" in str(result))
+
+
+@pytest.mark.parametrize("is_one_machine", [False, True])
+def test_a_model_that_is_not_offered_fails_soon_only_where_no_other_worker_can_come(is_one_machine):
+    case = Case("expected-wait", [worker("w", catalogue=())])
+    dispatcher = Dispatcher(case.placer, is_one_machine=is_one_machine)
+    request = PlacementRequest("r", "llama-7b", may_queue=True)
+    assert dispatcher.place(request, 0.0) is None
+    dispatcher.enqueue(request, 0.0)
+    assert not dispatcher.bind(1.0)
+    assert [result.is_final for _, result in dispatcher.bind(RELOAD_S)] == ([True] if is_one_machine else [])
 
 
 def test_a_model_that_a_worker_could_hold_without_its_pins_is_not_called_too_large() -> None:

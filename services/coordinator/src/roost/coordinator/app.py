@@ -207,6 +207,7 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         aging_s=settings.aging_s,
         longest_wait_s=settings.max_wait_s,
         plans=parse_plans(settings.plans),
+        is_one_machine=is_one_machine,
     )
     decider = Decider(view, config, rng=rng, records=DecisionRecords(settings.remember) if settings.remember else None)
     leadership = Leadership(time.monotonic, is_alone=settings.is_alone)

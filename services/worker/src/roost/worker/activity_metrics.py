@@ -40,6 +40,7 @@ class ActivityMetrics:
             "worker_info", "Always 1; the labels give the worker's name, and its GPUs or else its CPU.", "worker", "hardware"
         )
         self._states = gauge("model_state", "1 while a model sleeps on this worker, 2 while it loads, and 3 while it is ready.", "model")
+        self._replicas = gauge("model_replicas", "Ready replicas of a model on this worker.", "model")
         self._fill = gauge(
             "kv_cache_fill_ratio", "Share of a model's KV cache that running requests take, on llama.cpp, vLLM and SGLang.", "model"
         )
@@ -52,6 +53,7 @@ class ActivityMetrics:
         stages = [(each.name, _STATES[each.stage]) for each in core.cache.resident if each.stage in _STATES]
         holds = [(name, each.tasks.announced + each.tasks.inferred) for name, each in state.models.items() if each.tasks is not None]
         self._states.set(self._by_model(stages))
+        self._replicas.set(self._by_model((name, len(core.cache.serving(name))) for name in state.models))
         self._holds.set(self._by_model(holds))
         self._fill.set(self._by_model((name, load.cache_fill) for name, load in servers.items()))
         self._info.set({(state.node_id, _hardware_of(state)): 1})

@@ -13,6 +13,7 @@ from itertools import islice, repeat
 
 from roost.cluster.conversations import NO_CONVERSATIONS
 from roost.cluster.errors import RoostError
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
@@ -203,7 +204,15 @@ def capture_considered(
     for each in priced:
         tier = _READY if model in each.ready else tier_name(each, model)
         seen.append(_considered(each, model, priced[each][0], tier))
+    if model in chosen.host.replicated:
+        seen += [_considered(each, model, None, _READY) for each in _ready_siblings(chosen.host, model) if each not in priced]
     return seen
+
+
+def _ready_siblings(host: Candidate, model: str) -> list[Candidate]:
+    """Return the model's ready replicas on one worker. The policy prices none of the others if the first is idle."""
+    names = [name for name, status in host.state.models.items() if status.is_ready and model_of(name) == model]
+    return [host.replica(name) for name in names[:MAX_CONSIDERED]]
 
 
 def _considered(candidate: Candidate, model: str, cost: Cost | None, tier: str) -> Considered:

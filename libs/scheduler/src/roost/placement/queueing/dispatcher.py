@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
+from roost.cluster.errors import ModelNotOffered, NoCapacity, NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.placement.cost.turns import TURN_RULE
 from roost.placement.decision import Action, Decision
@@ -36,6 +36,7 @@ RETRY_S = 0.1  # catches changes that no report signals: falling request rates, 
 MIN_RETRY_S = 0.005
 TICK_TURNS = 0.04  # longest retry tick of a queue that needs a load, as a share of its load time plus service time
 OUTAGE_S = 30.0  # a request for which no worker is eligible for this long fails, so that callers see the outage
+RELOAD_S = 5.0  # on one machine, a request for a model that is not offered waits this long, since its entry may be new
 UNPIN_S = 10.0  # a request that only pins keep out waits this long, since an unpin may be on its way
 AGING_S = 10.0  # a queued request gains 1 priority level per this time
 
@@ -67,7 +68,7 @@ class Dispatcher:
     `longest_wait_s` is the queue timeout. `on_deferred` is called whenever a request has to keep waiting.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword settings
         self,
         placer: Placer,
         *,
@@ -76,7 +77,9 @@ class Dispatcher:
         aging_s: float = AGING_S,
         on_deferred: DeferralHook | None = None,
         longest_wait_s: float = math.inf,
+        is_one_machine: bool = False,
     ) -> None:
+        self._is_one_machine = is_one_machine
         self._tuning = placer.tuning
         self._placer = placer
         self._shares = placer.shares
@@ -312,10 +315,11 @@ class Dispatcher:
                 request = replace(request, deadline_s=max(1e-6, request.deadline_s - (now - ticket.since)))
             result = self._placer.decide_or_defer(request, self._state_for_head(queue, request, due_in_s, now), now)
         except BlockedByPins as error:
-            queue.stuck_since = min(queue.stuck_since, now)
-            queue.retry_at = self.stuck_since(ticket) + UNPIN_S
-            return None if now < queue.retry_at else NoWorkers(str(error), is_final=True)
+            return NoWorkers(str(error), is_final=True) if self._has_been_stuck(queue, ticket, UNPIN_S, now) else None
         except NoWorkers as error:
+            if self._is_one_machine and isinstance(error, ModelNotOffered):
+                error.is_final = True
+                return error if self._has_been_stuck(queue, ticket, RELOAD_S, now) else None
             is_starting = isinstance(error, WorkersStarting)
             backoff_s = error.retry_after_s if is_starting else self._placer.failures.backoff_remaining_s(request, self._placer.fleet, now)
             # Without a backoff, a worker that had failed is running its trial request, which may take a whole cold start.
@@ -336,6 +340,12 @@ class Dispatcher:
             self._placer.statistics.recount_as_join(result.decision_id)
             return replace(result, waited_for_load=True)
         return result
+
+    def _has_been_stuck(self, queue: ModelQueue, ticket: Ticket, limit_s: float, now: float) -> bool:
+        """Return whether a request that only an operator can help has waited `limit_s`. Until then, its queue sleeps."""
+        queue.stuck_since = min(queue.stuck_since, now)
+        queue.retry_at = self.stuck_since(ticket) + limit_s
+        return now >= queue.retry_at
 
     def _defer(self, queue: ModelQueue, request: PlacementRequest, deferral: Deferral, now: float) -> None:
         if self._on_deferred is not None:

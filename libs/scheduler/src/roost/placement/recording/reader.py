@@ -133,6 +133,7 @@ def config_of(head: Fields, file_format: int) -> SchedulerConfig:
         can_send_commands=given.get("can_tell", default.can_send_commands),
         reservation_bound_s=given.get("reservation_bound_s", default.reservation_bound_s),
         aging_s=given.get("aging_s", default.aging_s),
+        is_one_machine=given.get("is_one_machine", False),
         longest_wait_s=given.get("longest_wait_s", 30.0),  # the default of the releases that did not record it
         local_worker=given.get("beside", default.local_worker),
         capacity=given.get("capacity", default.capacity),

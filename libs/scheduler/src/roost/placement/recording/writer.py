@@ -143,6 +143,7 @@ def _head(header: events.RecordingHeader) -> Fields:
         "decider": config.scheduler_id,
         "policy": config.policy,
         "is_view_shared": config.is_view_shared,
+        **({"is_one_machine": True} if config.is_one_machine else {}),
         "can_tell": config.can_send_commands,
         "lets_wait": config.allows_deferral,
         "reservation_bound_s": config.reservation_bound_s,

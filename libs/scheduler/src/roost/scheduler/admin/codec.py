@@ -125,8 +125,6 @@ def grace_from_wire(
 
 def load_request_from_wire(request: coordinator_pb2.LoadModelRequest) -> LoadRequest:
     """Decode an admin API request to load a model. Raises InvalidField."""
-    if request.replicas and request.worker_id:
-        raise InvalidField("replicas", "cannot be given together with worker_id; leave one of them out")
     return LoadRequest(request.model, request.replicas or 1, request.worker_id, is_pinned=request.pin)
 
 

@@ -14,6 +14,7 @@ from roost.client import RoostClient
 from roost.client.admin import AdminClient
 from roost.cluster.config_entries import KEY, KINDS, MODEL
 from roost.cluster.errors import InvalidField, NotAllowed, RoostError
+from roost.cluster.models.replica_bounds import MAX_COPIES
 from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.console.admin_relay import AdminCall, AdminReply
 from roost.gateway.admin.bodies import Json, body_of, flag_of, limit_of, text_of
@@ -121,15 +122,22 @@ class AdminRoutes:
         return {"logs": await self._admin(call).logs(call.query.get("model", ""))}
 
     async def _change_replicas(self, call: AdminCall) -> Json:
-        body = body_of(call, "model", "pin") if call.path == "load" else body_of(call, "model")
+        body = body_of(call, "model", "pin", "replicas") if call.path == "load" else body_of(call, "model")
         model, pin = text_of(body, "model"), flag_of(body, "pin")
         if call.path == "load":
-            outcomes = await self._client.load_model(model, pin=pin, on_behalf_of=call.caller.name)
+            replicas = _replicas(body.get("replicas", 1))
+            outcomes = await self._client.load_model(model, replicas=replicas, pin=pin, on_behalf_of=call.caller.name)
         elif call.path == "unload":
             outcomes = await self._client.unload_model(model, on_behalf_of=call.caller.name)
         else:
             outcomes = await self._client.unpin_model(model, on_behalf_of=call.caller.name)
         return {"workers": [each.worker_id for each in outcomes]}
+
+
+def _replicas(value: object) -> int:
+    if type(value) is not int or not 1 <= value <= MAX_COPIES:
+        raise InvalidField("replicas", f"must be a whole number, 1 or more (got {value!r:.80})")
+    return value
 
 
 def _revision(value: object) -> int:

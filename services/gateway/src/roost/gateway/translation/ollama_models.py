@@ -40,7 +40,7 @@ def loaded(models: Iterable[ModelSnapshot]) -> list[ModelSnapshot]:
 
 
 def running(models: Sequence[ModelSnapshot], descriptions: Sequence[DescribeModelResponse], now: float) -> Json:
-    """Build the /api/ps response. `now` is Unix time, and the sizes are those in memory."""
+    """Build the /api/ps response. `now` is Unix time, and the sizes are those of one replica in memory."""
     entries = []
     for snapshot, description in zip(models, chain(descriptions, repeat(DescribeModelResponse())), strict=False):
         has_end = description.HasField("unloads_in_s") and description.unloads_in_s < MAX_IDLE_S
@@ -48,7 +48,8 @@ def running(models: Sequence[ModelSnapshot], descriptions: Sequence[DescribeMode
         size_bytes = description.memory_bytes or snapshot.model.size_bytes
         memory = {"size": size_bytes, "size_vram": description.gpu_bytes, "context_length": snapshot.model.context_tokens}
         loss = {"gpu_problem": description.gpu_problem} if description.gpu_problem else {}
-        entries.append({**_entry(snapshot, snapshot.model.name), **memory, **loss, "expires_at": expires_at})
+        count = {"replicas": snapshot.replicas} if snapshot.replicas > 1 else {}
+        entries.append({**_entry(snapshot, snapshot.model.name), **memory, **count, **loss, "expires_at": expires_at})
     return {"models": entries}
 
 

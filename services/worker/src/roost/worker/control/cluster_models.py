@@ -241,7 +241,9 @@ class ClusterModels:
 
     async def _fit_of(self, name: str) -> admin_pb2.ModelFit:
         """Return a model's fit. If what it took to find that changes the worker's verdict, send a receipt first."""
-        fit = await self._fits.describe(self._file.catalogue.resolve_alias(name))
+        model = self._file.catalogue.resolve_alias(name)
+        fit = await self._fits.describe(model)
+        fit.replicas = len(self._runtime.core.cache.serving(model))
         entry = next((each for each in self._cluster.entries if (each.kind, each.name) == (MODEL, name)), None)
         if entry is not None and (why := self._why_refused(entry)) != self._refusals.get(name, ""):
             self._refusals = {model: text for model, text in (self._refusals | {name: why}).items() if text}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from roost.cluster.errors import RoostError
+from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.memory.pools import Holding, MemoryPool
 from roost.cluster.models.replica_names import further_replicas
 from roost.worker.core.cache.model_cache import ModelCache
@@ -86,6 +86,8 @@ class ModelLifecycle:
         The caller must `release` the model's running requests. Its queued requests wait for it to load again.
         """
         effects = self._cache.lost(residency, now, cause)
+        if effects and cause is not None and cause.reason == "crashed" and self._cache.has_serving_sibling(residency):
+            self._failures.load_failed(further_replicas(residency.model), ModelLoadFailed(residency.model, f"it crashed: {cause.detail}"))
         self._dispatcher.apply_cache_effects(effects)
         self._dispatcher.advance(now)
         return bool(effects)
