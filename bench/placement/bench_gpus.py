@@ -20,45 +20,13 @@ from statistics import fmean
 from typing import Final
 
 from gpus.lru import Lru
-from gpus.traffic import CARD_BYTES, SLOTS, Score, Traffic, draw_traffic, score
-
-from roost.cluster.catalogue import ModelSpec
-from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
-from roost.sim import Reports, Simulation
-from roost.sim.workers.worker import SimWorkerConfig
-from roost.worker.core.worker_core import Capacity
+from gpus.roost_runs import Settings, run_roost
+from gpus.traffic import Score, Traffic, draw_traffic
 
 TRAFFIC: Final = ("one", "heavy", "market")
 GOOD_PERCENT: Final = 95.0
 BEST_MARGIN: Final = 2.0  # points
 MAX_GPUS: Final = 32
-QUEUE_CAPACITY: Final = 256
-
-
-def worker_with(gpus: int) -> SimWorkerConfig:
-    cards = [MemoryPool(f"gpu{number}", CARD_BYTES, total_bytes=CARD_BYTES) for number in range(gpus)]
-    pools = MemoryPool(HOST, gpus * CARD_BYTES), *cards
-    return SimWorkerConfig(Capacity(2 * gpus * CARD_BYTES, 0, QUEUE_CAPACITY, pools=pools))
-
-
-def run_roost(traffic: Traffic, gpus: int, per_worker: int, seed: int) -> Score:
-    models = {f"m{number}": model for number, model in enumerate(traffic.models)}
-    spec = partial(ModelSpec, engine="command", source="", max_parallel=SLOTS, command=("server", "{port}"))
-    configs = [worker_with(min(per_worker, gpus - first)) for first in range(0, gpus, per_worker)]
-    run = Simulation(
-        workers=len(configs),
-        configs=configs,
-        models=[spec(name, size_bytes=each.size_bytes, footprint=Footprint(1, each.size_bytes, 0)) for name, each in models.items()],
-        server={name: each.server for name, each in models.items()},
-        load={name: each.load_s for name, each in models.items()},
-        trace=traffic.asks,
-        warm=False,
-        may_queue=True,
-        reports=Reports(),
-        seed=seed,
-    ).run(duration_s=traffic.asks[-1].at_s + 1.0)
-    log = run.ledger
-    return score(traffic, {number: (log.ttft_s[number], log.sojourn_s[number]) for number in log.served()}, round(run.totals["loads"]))
 
 
 def fewest_gpus(traffic: Traffic) -> tuple[int, Score]:
@@ -72,7 +40,9 @@ def compare(folder: Path, name: str, per_worker: list[int], seed: int) -> dict[s
     """Run one seed's traffic with each system."""
     traffic = draw_traffic(folder, name, seed)
     gpus, rival = fewest_gpus(traffic)
-    scores = {"LRU": rival} | {f"Roost, {each} to a worker": run_roost(traffic, gpus, each, seed) for each in per_worker}
+    scores = {"LRU": rival} | {
+        f"Roost, {each} to a worker": run_roost(traffic, gpus, seed, Settings(each, has_sizes=True)) for each in per_worker
+    }
     print(f"  {name}, seed {seed}, {gpus} GPUs:", "; ".join(f"{system} {each.good:.1f}%" for system, each in scores.items()), flush=True)
     return scores
 
@@ -91,7 +61,7 @@ def main() -> None:
         for name in options.traffic:
             results = list(pool.map(partial(compare, options.traces, name, options.per_worker), seeds))
             for system in results[0]:
-                good, by_model, loads = map(fmean, zip(*[each[system] for each in results], strict=True))
+                good, by_model, loads, _ = map(fmean, zip(*[each[system] for each in results], strict=True))
                 print(f"{name}, {system}: {good:.1f}% good, {by_model:.1f}% of the mean model's, {loads:.0f} loads", flush=True)
 
 

@@ -1,4 +1,4 @@
-"""The rival: load on a miss, add a replica while all are crowded, and evict the least recently used. It sees every server without delay."""
+"""The rivals, which see every server without delay. `Lru` loads on a miss, adds a replica while all are crowded, and evicts by age."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from gpus.traffic import CARD_BYTES, SLOTS, Score, Traffic, score
+from gpus.traffic import SLOTS, Score, Traffic, score
 from roost.sim.batching.batch import Batch, BatchedRequest, Card
 from roost.sim.batching.prefix_cache import Allocation
 from roost.sim.event_queue import EventQueue
@@ -24,6 +24,7 @@ LAST_ANSWERS_S: Final = 600.0
 
 @dataclass(eq=False)
 class _Gpu:
+    size_bytes: int
     busy: Card = field(default_factory=list)
     replicas: list[_Replica] = field(default_factory=list)
     free_at: float = 0.0
@@ -47,10 +48,12 @@ class _Replica:
 class Lru:
     """One run of `traffic` on `count` GPUs."""
 
+    few_requests = FEW_REQUESTS
+
     def __init__(self, traffic: Traffic, count: int) -> None:
         self._traffic = traffic
         self._events = EventQueue()
-        self._gpus = [_Gpu() for _ in range(count)]
+        self._gpus = [_Gpu(traffic.card_bytes) for _ in range(count)]
         self._replicas: list[list[_Replica]] = [[] for _ in traffic.models]
         self._queues: list[deque[int]] = [deque() for _ in traffic.models]
         self._unstarted: list[_Replica] = []  # their victims still have requests
@@ -84,7 +87,7 @@ class Lru:
         may_drain = bool(queue) and not self._replicas[model] and now - self._traffic.asks[queue[0]].at_s > DRAIN_AFTER_S
         gpus = [gpu for gpu in self._gpus if not any(each.model == model or each in self._unstarted for each in gpu.replicas)]
         options = [
-            _Replica(model, gpu, size_bytes, victims) for gpu in gpus if (victims := _victims(gpu, size_bytes, may_drain)) is not None
+            _Replica(model, gpu, size_bytes, victims) for gpu in gpus if (victims := self._victims(gpu, size_bytes, may_drain)) is not None
         ]
         if not options:
             return
@@ -96,6 +99,9 @@ class Lru:
         self._replicas[model].append(replica)
         self._unstarted.append(replica)
         self._start_loads()
+
+    def _victims(self, gpu: _Gpu, size_bytes: int, may_drain: bool) -> list[_Replica] | None:  # noqa: FBT001
+        return _victims(gpu, size_bytes, may_drain)
 
     def _start_loads(self) -> None:
         for replica in [each for each in self._unstarted if not any(victim.requests for victim in each.victims)]:
@@ -114,7 +120,7 @@ class Lru:
     def _dispatch(self, model: int) -> None:
         now, queue = self._events.now, self._queues[model]
         while queue and (free := [each for each in self._replicas[model] if each.batch and len(each.requests) < SLOTS]):
-            replica = min(free, key=lambda each: max(FEW_REQUESTS, len(each.requests)))
+            replica = min(free, key=lambda each: max(self.few_requests, len(each.requests)))
             number = queue.popleft()
             ask = self._traffic.asks[number]
             req = SimRequest(number, str(model), ask.at_s, prompt_tokens=ask.prompt_tokens)
@@ -136,8 +142,44 @@ class Lru:
         self._dispatch(replica.model)
 
 
+class ScaleToZero(Lru):
+    """Like `Lru`, but no model evicts another. A replica leaves once it has been idle for `keep_s`."""
+
+    def __init__(self, traffic: Traffic, count: int, keep_s: float) -> None:
+        super().__init__(traffic, count)
+        self._keep_s = keep_s
+
+    def _victims(self, gpu: _Gpu, size_bytes: int, may_drain: bool) -> list[_Replica] | None:  # noqa: FBT001
+        del may_drain
+        return [] if _free_bytes(gpu, []) >= size_bytes else None
+
+    def _tick(self, _: None) -> None:
+        for replica in [each for gpu in self._gpus for each in gpu.replicas]:
+            if replica.batch and not replica.requests and self._events.now >= replica.used_at + self._keep_s:
+                replica.gpu.replicas.remove(replica)
+                self._replicas[replica.model].remove(replica)
+        super()._tick(None)
+
+
+class Fixed(Lru):
+    """Servers that never change. `layout` has the model and the size of each one on each GPU."""
+
+    few_requests = 0
+
+    def __init__(self, traffic: Traffic, layout: list[list[tuple[int, int]]]) -> None:
+        super().__init__(traffic, len(layout))
+        for gpu, servers in zip(self._gpus, layout, strict=True):
+            for model, size_bytes in servers:
+                replica = _Replica(model, gpu, size_bytes, [])
+                self._replicas[model].append(replica)
+                self._ready(replica)
+
+    def _add_replica(self, model: int) -> None:
+        """Add none."""
+
+
 def _free_bytes(gpu: _Gpu, victims: list[_Replica]) -> int:
-    return CARD_BYTES - sum([each.size_bytes for each in gpu.replicas if each not in victims])
+    return gpu.size_bytes - sum([each.size_bytes for each in gpu.replicas if each not in victims])
 
 
 def _victims(gpu: _Gpu, size_bytes: int, may_drain: bool) -> list[_Replica] | None:  # noqa: FBT001

@@ -1,4 +1,4 @@
-"""Draw traffic for many models on 80 GB GPUs from ServeGen's customers and Azure's chats, and score a run of it."""
+"""Draw traffic for many models from ServeGen's customers, Azure's chats and Chatbot Arena, and score a run of it."""
 
 from __future__ import annotations
 
@@ -37,6 +37,7 @@ class Model(NamedTuple):
     billions: float
     weights_gb: float
     token_kb: int
+    slowness: float = 1.0
 
     @property
     def load_s(self) -> float:
@@ -55,6 +56,7 @@ class Model(NamedTuple):
             attend_s=usual.attend_s * (self.billions / 8) ** 0.67,
             read_s=usual.read_s * self.token_kb / 131,
             kv_token_bytes=1000 * self.token_kb,
+            slowness=self.slowness,
             fixed_bytes=round(self.weights_gb * GB) + OVERHEAD_BYTES,
         )
 
@@ -69,6 +71,10 @@ MODELS: Final = (
     LARGEST,
 )
 
+SMALL_CARD_BYTES: Final = 23_500_000_000
+SMALL_CARD_MODELS: Final = tuple([Model(*each, 3.3) for each in ((8, 9, 131), (3, 6.4, 115), (14, 10, 164), (1, 2.5, 33), (8, 16, 131))])
+ARENA_STRETCH: Final = 12  # to 2 hours
+
 
 class Traffic(NamedTuple):
     """The models, most requested first, and their requests. The first `warm_up` requests are not scored."""
@@ -76,6 +82,7 @@ class Traffic(NamedTuple):
     models: list[Model]
     asks: list[Ask]
     warm_up: int
+    card_bytes: int = CARD_BYTES
 
 
 class Score(NamedTuple):
@@ -84,6 +91,7 @@ class Score(NamedTuple):
     good: float
     by_model: float
     loads: int
+    worst_model: int = 0  # with the most requests that were not good
 
 
 class _Customer(NamedTuple):
@@ -133,24 +141,45 @@ def _arrival_shares(rng: Random, count: int, variation: float, kept_share: float
 
 @cache
 def draw_traffic(folder: Path, name: str, seed: int) -> Traffic:
-    """Draw `one` busy 70B model, a `market` of 40 mostly quiet ones, or `heavy` long prompts for 16, of which the largest are busiest."""
+    """Draw traffic of one kind.
+
+    - `one` busy 70B model.
+    - A `market` of 40 mostly quiet models, or the 27 of Chatbot `arena`.
+    - 12 `busy` models on 24 GB GPUs.
+    - `heavy` long prompts for 16 models, of which the largest are busiest.
+    """
     rng = Random(f"{name} {seed}")
     lengths = _chat_lengths(folder)
     if name == "one":
         asks = [Ask(rng.uniform(0.0, 1000.0), 0, *rng.choice(lengths)) for _ in range(5000)]
     elif name == "market":
         asks = list(_customers_asks(folder, rng, 40, 12, 0.8, (0.05, 30.0)))
+    elif name == "busy":
+        asks = list(_customers_asks(folder, rng, 12, 6, 2.5, (0.5, 30.0)))
+    elif name == "arena":
+        asks = _arena_asks(folder)
     else:
         ramped = [each for each in _customers_asks(folder, rng, 16, 4, 3.0, (0.5, 100.0)) if rng.random() < each.at_s / HEAVY_RAMP_S]
         drawn = zip(ramped, rng.choices(lengths, k=len(ramped)), strict=True)
         asks = [Ask(each.at_s, each.model, HEAVY_PROMPTS * prompt, answer) for each, (prompt, answer) in drawn]
     ranks = {model: rank for rank, (model, _) in enumerate(Counter([each.model for each in asks]).most_common())}
-    models = [LARGEST] if name == "one" else [each for _ in ranks for each in rng.sample(MODELS, len(MODELS))][: len(ranks)]
+    kinds = SMALL_CARD_MODELS if name == "busy" else MODELS
+    models = [LARGEST] if name == "one" else [each for _ in ranks for each in rng.sample(kinds, len(kinds))][: len(ranks)]
     asks.sort(key=lambda each: each.at_s)
     asks = [_bounded(each, ranks[each.model], number) for number, each in enumerate(asks, 1)]
     if name == "heavy":
         return Traffic(sorted(models, reverse=True), asks, sum([each.at_s < HEAVY_WARM_UP_S for each in asks]))
-    return Traffic(models, asks, len(asks) // 4)
+    return Traffic(models, asks, len(asks) // 4, SMALL_CARD_BYTES if name == "busy" else CARD_BYTES)
+
+
+def _arena_asks(folder: Path) -> list[Ask]:
+    with (folder / "lmsys_arena_vtc/arena27_trace.csv").open() as file:
+        rows = list(csv.DictReader(file))
+    numbers = {model: number for number, model in enumerate(dict.fromkeys([row["model"] for row in rows]))}
+    return [
+        Ask(ARENA_STRETCH * float(row["arrival_s"]), numbers[row["model"]], int(row["prompt_tokens"]), int(row["output_tokens"]))
+        for row in rows
+    ]
 
 
 def _bounded(ask: Ask, model: int, conversation: int) -> Ask:
@@ -166,4 +195,5 @@ def score(traffic: Traffic, times: Mapping[int, tuple[float, float]], loads: int
         ttft_s, whole_s = times.get(number, (math.inf, math.inf))
         verdicts[ask.model].append(ttft_s <= GOOD_TTFT_S and whole_s <= GOOD_TTFT_S + GOOD_TOKEN_S * ask.output_tokens)
     good = fmean([each for of_model in verdicts.values() for each in of_model])
-    return Score(100.0 * good, 100.0 * fmean(map(fmean, verdicts.values())), loads)
+    worst_model = max(verdicts, key=lambda model: verdicts[model].count(False))
+    return Score(100.0 * good, 100.0 * fmean(map(fmean, verdicts.values())), loads, worst_model)

@@ -239,6 +239,8 @@ class LiveCatalogue(Catalogue):
 
         The length is for display only: the spec keeps no limit, because the server enforces its own.
         """
+        if spec.auto_size is not None and spec.auto_size.size_bytes:  # it can grow
+            return False
         if spec.context_tokens or spec.name not in self or self._server_context(spec) == tokens:
             return False
         self._server_contexts[spec.name] = spec.source, tokens
@@ -250,6 +252,8 @@ class LiveCatalogue(Catalogue):
 
     def _reported_context(self, spec: ModelSpec) -> int:
         base = self._specs.get(spec.base, spec)
+        if base.auto_size is not None:
+            return base.auto_size.reachable_tokens
         return spec.context_limit or base.context_limit or self._server_context(base)
 
 

@@ -14,6 +14,7 @@ from unicodedata import normalize
 
 from roost.cluster.errors import InvalidField, message_of
 from roost.cluster.memory.pools import MAX_GPUS, Footprint
+from roost.cluster.models.auto_size import AutoSize
 from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.models.replica_names import MAX_REPLICATED_NAME, replica_name
@@ -186,6 +187,8 @@ class ModelSpec:
     - `cache_tokens`: set by a worker: the size of the KV cache that the slots share; 0 if each has a whole context.
     - `spare_tokens`: set by a worker: the part of the KV cache that one conversation is unlikely to fill.
     - `replica`: set by a worker: the number of the replica that runs with these settings.
+    - `auto_size`: set by a worker: the memory that it has chosen for a vLLM or SGLang server, if it has.
+    - `tool_parser`, `lacks_priorities`: set by a worker: that server's parser for the model's tool calls, and that it takes no priorities.
     - `size_limits`: set by a worker for a load whose sizes the engine is to report: the most bytes on each GPU, and then in RAM.
     """
 
@@ -234,6 +237,9 @@ class ModelSpec:
     template_lacks_tools: bool = field(default=False, compare=False)
     spare_tokens: int = field(default=0, compare=False)
     replica: int = field(default=1, compare=False)
+    auto_size: AutoSize | None = None
+    tool_parser: str = ""
+    lacks_priorities: bool = False
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")

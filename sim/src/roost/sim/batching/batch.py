@@ -82,6 +82,10 @@ class Batch:
         self._waiting.append(request)
         self._plan_after_this_step()
 
+    def load(self) -> tuple[float, int]:
+        """Return what a server's metrics state: how full its cache is, and how many requests wait."""
+        return self._cache.fill, len(self._waiting)
+
     def remove(self, request: BatchedRequest) -> None:
         """Take a request out, with its counts up to date. The cache keeps what was prefilled."""
         self._plan_after_this_step()

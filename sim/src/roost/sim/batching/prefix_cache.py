@@ -28,6 +28,11 @@ class PrefixCache:
         self._pinned_tokens = 0
         self._idle_tokens = 0
 
+    @property
+    def fill(self) -> float:
+        """The share of the cache that running requests take."""
+        return self._pinned_tokens / max(1, self._capacity_tokens)
+
     def fits(self, wanted: Allocation) -> bool:
         """Return whether the running requests leave enough space."""
         shared_tokens = _leading(wanted.ids, self._pins, {}) * wanted.block_tokens

@@ -131,7 +131,8 @@ class ReplaySource(TrafficSource):
         self._send(request._replace(blocks=blocks), thread.position % self._trace.agents, step)
 
     def _ended(self, req: SimRequest) -> None:
-        self._advance(self._threads.pop(req.number))
+        if req.number in self._threads:  # another source may send requests too
+            self._advance(self._threads.pop(req.number))
 
     def _end_conversation(self, thread: _Thread) -> None:
         if thread.parent is None:

@@ -72,6 +72,9 @@ class BatchingTiming(LoadTimes, TimingModel):
         self._loaded[worker.number] = {}
         self._cards[worker.number] = defaultdict(list)
 
+    def load_of(self, worker: RequestHost, residency: Residency) -> tuple[float, int]:
+        return self._batch_of(worker, residency).load()
+
     def _server_of(self, worker: RequestHost, residency: Residency) -> BatchingServer:
         footprint = residency.footprint
         size_bytes = sum(footprint.gpu_sizes) if footprint is not None and footprint.gpus else residency.size_bytes

@@ -47,6 +47,11 @@ class TimingModel(Protocol):
     def forget(self, worker: RequestHost) -> None:
         """Drop all running requests of a restarted worker."""
 
+    def load_of(self, worker: RequestHost, residency: Residency) -> tuple[float, int]:
+        """Return how full a running server's KV cache is, and how many requests wait in it."""
+        del worker, residency
+        return 0.0, 0
+
 
 Loads = Distribution | Mapping[str, float] | None
 

@@ -19,6 +19,8 @@ from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.tiers import ModelFiles
 from roost.worker.core.worker_core import WorkerCore
 
+MEASURED_BYTES = 16_400_000_000  # the weights that the default times are for
+LATER_SLEEP_S = 1.0  # its buffers in RAM then exist (vllm#58066)
 PROGRESS_S = 1.0  # as often as a real worker reports a fetch's progress
 
 
@@ -31,6 +33,8 @@ class Storage:
     RAM), if they fit. A sleeping model keeps `asleep_host_share` times its size on the host and `asleep_gpu_bytes` on each of its GPUs.
 
     `is_hidden` hides disk and sleep state from schedulers, to measure how much that knowledge helps.
+
+    `weights` has the bytes of some models' weights. Their RAM and their times follow those, and only a server's first sleep is slow.
     """
 
     disk_bytes: int | None = None
@@ -42,13 +46,23 @@ class Storage:
     asleep_host_share: float = 1.44  # 22 GiB for 16.4 GB of weights
     asleep_gpu_bytes: int = 1_500_000_000
     is_hidden: bool = False
+    weights: tuple[tuple[str, int], ...] = ()
+
+    def scale_of(self, model: str) -> float:
+        """Return the factor on a model's times to sleep and to wake."""
+        return dict(self.weights).get(model, MEASURED_BYTES) / MEASURED_BYTES
+
+    def sleep_s_of(self, model: str, *, is_first: bool) -> float:
+        """Return the time that a model's server takes to go to sleep."""
+        is_slow = is_first or model not in dict(self.weights)
+        return self.scale_of(model) * (self.sleep_s if is_slow else min(self.sleep_s, LATER_SLEEP_S))
 
     def asleep(self, spec: ModelSpec) -> Holding | None:
         """Return the memory that the model keeps in sleep mode, or None if it cannot sleep. Only models on GPUs can."""
         if not self.sleepers or spec.footprint is None or not spec.footprint.gpus:
             return None
         gpus, gpu_bytes = spec.footprint.gpus, min(self.asleep_gpu_bytes, spec.footprint.gpu_bytes)
-        host_bytes = round(self.asleep_host_share * spec.size_bytes)
+        host_bytes = round(self.asleep_host_share * dict(self.weights).get(spec.name, spec.size_bytes))
         return Holding(host_bytes + gpus * gpu_bytes, Footprint(gpus, gpu_bytes, host_bytes))
 
 

@@ -23,6 +23,7 @@ from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.workers.cards import CardTurns
 from roost.sim.workers.durations import TimingModel
+from roost.sim.workers.paged_servers import ServerPolls, need_of
 from roost.sim.workers.storage import SimDisk, Storage, catalogue_without_tiers, report_without_tiers
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.effects import Close, Effect, Grant, Preempt, Ready, Reject, ReportChange, StartFetch, StartLoad, StopFetch
@@ -133,6 +134,8 @@ class SimWorker:
         self._reports.address = f"{self.node_id}:8001"
         self._counted_at = self._event_queue.now
         self._turns = CardTurns(self._event_queue)
+        self._polls = ServerPolls(core, self._event_queue, partial(self._timing.load_of, self), self._perform_effects)
+        self._have_slept: set[int] = set()
         self._timing.forget(self)
         if self.disk is not None:
             self.disk.attach(core)
@@ -142,6 +145,7 @@ class SimWorker:
         """Crash the worker, and return the requests that it held, in arrival order."""
         self.count_busy()
         self.is_up = False
+        self._polls.is_stopped = True
         if self.disk is not None:
             self.disk.core = None
         lost = sorted(self.active_requests.values(), key=lambda req: req.number)
@@ -212,7 +216,7 @@ class SimWorker:
         """Admit a request. Raises NoCapacity, ModelTooLarge or UnknownModel."""
         now = self._event_queue.now
         self.count_busy()
-        need = CacheNeed(required=req.prompt_tokens) if self._config.options else NO_NEED
+        need = self._need_of(req) if self._config.options else NO_NEED
         decision = req.decision
         try:
             job = self.core.arrive(
@@ -235,6 +239,13 @@ class SimWorker:
         req.worker, req.job = self, job
         self.active_requests[job] = req
         self._perform_effects()
+
+    def _need_of(self, req: SimRequest) -> CacheNeed:
+        size = self._catalogue.get(req.model).auto_size if req.model in self._catalogue else None
+        if size is None:
+            return CacheNeed(required=req.prompt_tokens)
+        self._polls.resume()
+        return need_of(size, req)
 
     def leave(self, req: SimRequest, *, is_ok: bool) -> None:
         """Remove a completed or cancelled request from this simulated worker, and free the capacity that it used."""
@@ -396,8 +407,13 @@ class SimWorker:
         """Run a request, unless its model first restarts with a larger KV cache."""
         req, residency = self.active_requests[job], job.lease.residency
         tokens = req.prompt_tokens + req.output_tokens
-        is_too_small = residency.option is not None and tokens > residency.option.tokens and not job.is_preempted
-        if not (is_too_small and self.core.resizer.grow(job, CacheNeed(required=tokens), self._event_queue.now)):
+        if residency.option is None or job.is_preempted:
+            is_queued = False
+        elif residency.has_paged_cache:
+            is_queued = self.core.growth.prepare(job, self._event_queue.now)
+        else:
+            is_queued = tokens > residency.option.tokens and self.core.resizer.grow(job, CacheNeed(required=tokens), self._event_queue.now)
+        if not is_queued:
             turn = req.description(job.model) if req.hashes.blocks else None
             counts_tokens = self._timing.counts_tokens(req.model)
             if turn is not None or counts_tokens:
@@ -431,7 +447,7 @@ class SimWorker:
         seconds = self.fails_after_s(residency.model, now)
         end = self._loaded if seconds is None else self._load_failed
         if seconds is None and residency.awake is not None:
-            seconds = self._config.storage.wake_s
+            seconds = self._config.storage.wake_s * self._config.storage.scale_of(residency.model)
         elif seconds is None:
             seconds = self._config.load_factor * self._timing.load_s(self._catalogue.get(residency.model))
         self._event_queue.at(now + seconds, end, (core, residency))
@@ -446,7 +462,8 @@ class SimWorker:
             self._turns.run(residency.cards, partial(self._begin_sleep, self.core, residency))
 
     def _begin_sleep(self, core: WorkerCore, residency: Residency) -> float:
-        sleep_s = self._config.storage.sleep_s
+        sleep_s = self._config.storage.sleep_s_of(residency.model, is_first=residency.key not in self._have_slept)
+        self._have_slept.add(residency.key)
         self._event_queue.at(self._event_queue.now + sleep_s, self._slept, (core, residency))
         return sleep_s
 

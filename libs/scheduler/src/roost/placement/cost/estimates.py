@@ -352,8 +352,14 @@ class WaitEstimator:
         timing = self._view.entries[sleeping_on[0]].state.timings.get(model, NEVER_MEASURED)
         return min(load_s, timing.wake_time_s or self.size_bytes(candidate, model) / WAKE_BYTES_PER_S)
 
+    def return_s(self, candidate: Candidate, model: str) -> float:
+        """Return the seconds that a model needs to come back after an eviction. One that has woken on this worker will sleep again."""
+        load_s = self.disk_load_s(candidate, model)
+        timing = candidate.state.timings.get(model_of(model), NEVER_MEASURED)
+        return min(load_s, timing.unload_time_s + timing.wake_time_s) if timing.wake_time_s else load_s
+
     def downtime_share(self, candidate: Candidate, victim: str, sleeper: str) -> float:
-        """Estimate how long an evicted model would be unavailable, as a fraction (at most 1.0) of its load time from disk.
+        """Estimate how long an evicted model would be unavailable, as a fraction (at most 1.0) of its `return_s`.
 
         The model `victim` is evicted so that the model `sleeper` can wake from sleep mode. If both use the same engine, `victim` is assumed
         to sleep too, so it can come back faster.
@@ -363,7 +369,7 @@ class WaitEstimator:
             return 1.0
         # The models swap and swap back: 2 sleeps and 2 wake-ups.
         downtime_s = 2.0 * (self.unload_s(candidate, sleeper) + self._wake_s(candidate, sleeper))
-        load_s = self.disk_load_s(candidate, victim)
+        load_s = self.return_s(candidate, victim)
         return downtime_s / load_s if downtime_s < load_s else 1.0
 
     def needs_memory_soon(self, candidate: Candidate, model: str) -> bool:

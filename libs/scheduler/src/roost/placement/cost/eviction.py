@@ -417,7 +417,7 @@ class EvictionCosts:
         replicas, slots, busy_slots = max(1, usage.replicas), candidate.slots_for(model), usage.rate * usage.service_s
         others = (replicas - 1) * slots
         if not others:
-            load_s = self.estimates.disk_load_s(candidate, model)
+            load_s = self.estimates.return_s(candidate, model)
             share = 1.0 if model in self.demand.queued_by_model else self.demand.active_share(model, self.now, pause_s=load_s)
             return swap_delay_s(share * usage.rate, load_s, usage.service_s, slots)
         if busy_slots > self._tuning.spare_utilization * others:

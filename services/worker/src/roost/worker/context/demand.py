@@ -11,12 +11,11 @@ from roost.cluster.embedding import Embedding, Input
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.media import with_short_media
 from roost.relay.routes import COMPLETIONS, INFILL, LLAMA_COMPLETION, Task
-from roost.worker.core.memory.options import NO_NEED, CacheNeed
+from roost.worker.core.memory.options import DENSE_FACTOR, NO_NEED, CacheNeed
 from roost.worker.engines.upstream.generation_body import GENERATING_PATHS, GenerationBody
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.kvcache.admission import LONG_TOKENS
 
-DENSE_FACTOR: Final = 1.5  # code, JSON and other languages have up to this many more tokens per byte, and indented text as many fewer
 SIDE_SHARE: Final = 0.125  # of a long prompt, left free beside it for short requests
 INFILL_TOKENS: Final = 2048  # to which llama.cpp cuts the text around the cursor
 SHORT_ANSWER_TOKENS: Final = 512

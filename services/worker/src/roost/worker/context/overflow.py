@@ -26,6 +26,8 @@ _COUNTED_PROMPT: Final = re.compile(
     r"(?<!at least )\b(\d+) (?:input tokens|in (?:the|your) (?:messages|prompt)|tokens from the input|`inputs` tokens)"
     r"|context limit: (\d+) \+"
 )
+_PAGED_LIMIT: Final = re.compile(r"maximum model length of (\d+)|(?:maximum allowed length|model's context length) \((\d+) tokens")
+_PAGED_PROMPT: Final = re.compile(r"prompt \(length (\d+)\)|[Ii]nput (?:length )?\((\d+)")
 
 
 def rejected_prompt_tokens(message: str) -> int | None:
@@ -33,6 +35,18 @@ def rejected_prompt_tokens(message: str) -> int | None:
     if found := _REJECTED_INPUT.search(message):
         return int(found[1]) - 1  # unlike a prompt, it may fill the whole context
     return _number(_REJECTED_PROMPT, message) if _PROMPT_TOO_LONG.search(message) else None
+
+
+def exceeded_context(message: str) -> tuple[int, int] | None:
+    """Return the context that vLLM or SGLang has rejected a request for, and the prompt's tokens (0: not stated). Otherwise return None."""
+    if not (limit := _number(_SERVER_LIMIT, message) or _number(_PAGED_LIMIT, message)):
+        return None
+    return limit, _number(_COUNTED_PROMPT, message) or _number(_PAGED_PROMPT, message)
+
+
+def with_server_context(message: str, present: int, reachable: int) -> str:
+    """Make such an error state the context that the model can grow to, instead of its present one."""
+    return re.sub(rf"(?<=context length is ){present}\b", str(reachable), message)
 
 
 def is_cache_full(message: str) -> bool:

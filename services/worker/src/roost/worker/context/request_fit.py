@@ -10,14 +10,24 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMACPP, MAX_CONTEXT_TOKENS, engine_kind
+from roost.cluster.models.auto_size import RESPONSE_TOKENS, AutoSize
 from roost.relay.messages import HttpChunk
 from roost.worker.context.demand import ContextDemand, demand_of, unpausable_tokens
-from roost.worker.context.overflow import is_cache_full, lowered_max_tokens, rejected_prompt_tokens, with_context
+from roost.worker.context.overflow import (
+    exceeded_context,
+    is_cache_full,
+    lowered_max_tokens,
+    rejected_prompt_tokens,
+    with_context,
+    with_server_context,
+)
+from roost.worker.core.memory.growth import paged_need
 from roost.worker.core.memory.options import NO_NEED, CacheNeed
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.kvcache.admission import LONG_TOKENS, Shortage
 
+SPARSE_FACTOR: Final = 4  # hardly any text has this many times fewer tokens than estimated
 MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers repeat the prompt
 
 
@@ -35,6 +45,8 @@ class RequestFit:
 
     def estimated_need(self, spec: ModelSpec) -> CacheNeed:
         """Return what the request probably needs of a model."""
+        if spec.auto_size is not None:
+            return paged_need(spec.auto_size, self._demand.prompt_tokens, self._demand.max_tokens)
         if not (spec.grows_context or spec.cache_tokens):
             return NO_NEED
         limit = spec.context_limit or MAX_CONTEXT_TOKENS  # it is unknown until the model's file is there
@@ -46,6 +58,11 @@ class RequestFit:
             return need
         tokens = unpausable_tokens(self._prompt, self._demand.max_tokens, resumes_grammars=spec.engine != COMMAND)
         return need.merged(self._demand.need_with(tokens, limit)) if tokens else need
+
+    def need_before_download(self) -> CacheNeed:
+        """Return what the request needs of a vLLM or SGLang server whose model is not known yet."""
+        unknown = AutoSize(0, 0, 0, 0, context_limit=MAX_CONTEXT_TOKENS, reachable_tokens=0, response_tokens=RESPONSE_TOKENS)
+        return paged_need(unknown, self._demand.prompt_tokens, self._demand.max_tokens)
 
     def need_to_go_on(self, tokens: int, output_tokens: int) -> CacheNeed:
         """Return the need of a request that cannot start or go on in less than `tokens`. It has generated `output_tokens`."""
@@ -73,6 +90,15 @@ class RequestFit:
         # The server has not counted it. Doubling the context keeps the attempts few.
         tokens = tokens or max(self._demand.prompt_tokens, 2 * loaded.context_tokens)
         return self._demand.exact_need(max(tokens, loaded.context_tokens), loaded.context_limit)
+
+    def tokens_after_rejection(self, size: AutoSize, message: str) -> int:
+        """Return the cache for a request that a sized vLLM or SGLang has rejected with `message`, or 0 if no larger one would help."""
+        if not size.size_bytes or (exceeded := exceeded_context(message)) is None:
+            return 0
+        context, prompt_tokens = exceeded
+        if max(context, prompt_tokens) >= size.context_limit or self._demand.prompt_tokens > SPARSE_FACTOR * size.context_limit:
+            return 0
+        return min(size.context_limit, max(context, prompt_tokens) + (self._demand.max_tokens or size.response_tokens))
 
     def lower_max_tokens(self, loaded: ModelSpec, message: str) -> bool:
         """Lower an output limit that a server such as vLLM has rejected with `message`. Return whether that may help."""
@@ -103,6 +129,8 @@ def message_of_response(chunk: HttpChunk) -> str:
 
 def response_for_client(loaded: ModelSpec, chunk: HttpChunk) -> HttpChunk:
     """Return a server's error response, stating the context that the model can grow to if the prompt exceeds that too."""
+    if loaded.auto_size is not None:
+        return replace(chunk, body=_with_reachable_context(loaded.auto_size, chunk.body.decode("latin-1")).encode("latin-1"))
     if not _exceeds_limit(loaded, message_of_response(chunk)):
         return chunk
     return replace(chunk, body=with_context(chunk.body.decode("latin-1"), loaded.context_limit).encode("latin-1"))
@@ -110,9 +138,16 @@ def response_for_client(loaded: ModelSpec, chunk: HttpChunk) -> HttpChunk:
 
 def error_for_client(loaded: ModelSpec, error: InvalidField) -> InvalidField:
     """Return an engine's rejection, stating the context that the model can grow to if the prompt exceeds that too."""
+    if loaded.auto_size is not None and (problem := _with_reachable_context(loaded.auto_size, error.problem)) != error.problem:
+        return InvalidField(error.field, problem)
     if not _exceeds_limit(loaded, error.problem):
         return error
     return InvalidField(error.field, with_context(error.problem, loaded.context_limit))
+
+
+def _with_reachable_context(size: AutoSize, message: str) -> str:
+    exceeded = exceeded_context(message[:MAX_ERROR_BYTES]) if size.size_bytes else None
+    return message if exceeded is None else with_server_context(message, exceeded[0], max(exceeded[0], size.reachable_tokens))
 
 
 def _exceeds_limit(loaded: ModelSpec, message: str) -> bool:

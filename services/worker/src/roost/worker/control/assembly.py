@@ -20,6 +20,7 @@ from roost.v1 import state_pb2
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.control.adoption import Adoption
+from roost.worker.control.card_supply import CardSupply
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.cluster_models import ClusterEntries, ClusterModels
 from roost.worker.control.gpu_changes import GpuChanges
@@ -30,6 +31,7 @@ from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.control.ram_setup import ram_setup
 from roost.worker.control.read_ahead import ReadAhead
 from roost.worker.control.reconciler import Reconciler
+from roost.worker.control.saved_sizes import SavedSizes
 from roost.worker.control.server_ownership import ServerOwnership
 from roost.worker.control.server_sync import ServerSync
 from roost.worker.control.spare_keeper import SpareKeeper
@@ -138,7 +140,7 @@ class WorkerModels:
             settings.aging_s,
             settings.eviction,
             pools,
-            settings.max_sleepers,
+            settings.sleepers_for(len(pools[1:])),
             settings.protect_s,
         )
         self.conversations = ConversationStore(
@@ -222,7 +224,10 @@ class WorkerModels:
         self._cluster_models = ClusterModels(cluster, runtime, changes, self.reconciler, self.reload, self._sync.standby)
         self._gpu_changes = GpuChanges(driver, recipes, monitor, self.reconciler, self._forget_failures)
         self.gpu_health.watch(self._gpu_changes.apply)
+        self._saved_sizes = SavedSizes(recipes, core.sizer, models_dir, (pool.device for pool in pools[1:]))
+        self._card_supply = CardSupply(recipes, lambda most: self.ownership.peer_reports(self._links(), most=most))
         self.reload.add_all()
+        self._card_supply.update()
 
     def sharing_ram(self) -> AbstractAsyncContextManager[None]:
         """Return the context in which the worker keeps to its share of the machine's RAM, if it has one."""
@@ -244,6 +249,8 @@ class WorkerModels:
             "fetches": self._fetcher.run(),
             "overwritten files": self.runtime.host.watch_files(),
             "load times": self._load_times.run(),
+            "server sizes": self._saved_sizes.run(),
+            "card supply": self._card_supply.run(),
             "cluster models": self._cluster_models.run(),
             "read-ahead": self._read_ahead.run(),
             "memory review": self._memory_review.run(),
@@ -333,6 +340,8 @@ class WorkerModels:
             log.info("model_measured", model=spec.name, size_bytes=size_bytes)
 
     def _set_server_context(self, spec: ModelSpec, tokens: int) -> None:
+        if (residency := self._driver.core.cache.get(spec.replica_name)) is not None:
+            self.runtime.host.corrections.listed(residency, tokens)
         if self._recipes.catalogue.set_server_context(spec, tokens):
             self._driver.catalogue_changed()
 

@@ -7,27 +7,21 @@ Workers that share the folder and have the same kind of GPU share the files, and
 from __future__ import annotations
 
 import asyncio
-import json
-import secrets
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.worker_state import MAX_DURATION_S
-from roost.service.files import SHARED, make_folder, write_file
-from roost.service.telemetry.logs import get_logger
 from roost.worker.checksums import short_digest
+from roost.worker.control.measured_files import read_measured, save_measured
 from roost.worker.control.model_sizes import FOLDER, identity_of
 from roost.worker.core.effects import Effect, StartLoad
 from roost.worker.driver import EffectDriver
 from roost.worker.recipes.model_recipes import ModelRecipes
 
 VERSION: Final = 1
-
-log = get_logger()
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,15 +105,8 @@ class SavedLoadTimes:
             self._loading[name] = self._keys[name]
 
 
-def _read(file: Path) -> dict[str, Any]:
-    with suppress(OSError, ValueError, RecursionError):
-        if isinstance(saved := json.loads(file.read_bytes()), dict):
-            return saved
-    return {}
-
-
 def _saved_load_s(key: _LoadKey) -> float:
-    saved = _read(key.file)
+    saved = read_measured(key.file)
     load_s = saved.get("load_s")
     is_valid = saved.get("version") == VERSION and saved.get("weights") == key.weights
     return float(load_s) if is_valid and isinstance(load_s, int | float) and 0 < load_s <= MAX_DURATION_S else 0.0
@@ -127,14 +114,4 @@ def _saved_load_s(key: _LoadKey) -> float:
 
 def _save_all(measured: dict[_LoadKey, float]) -> None:
     for key, load_s in measured.items():
-        if isinstance(version := _read(key.file).get("version"), int) and version > VERSION:
-            continue  # a newer worker that shares the folder still uses the file
-        temporary = key.file.with_suffix(f".{secrets.token_hex(8)}")  # workers in containers have equal process ids
-        try:
-            make_folder(key.file.parent)
-            write_file(temporary, json.dumps({"version": VERSION, "weights": key.weights, "load_s": load_s}), SHARED)
-            temporary.replace(key.file)
-        except OSError as error:
-            log.info("load_time_not_saved", why=str(error))
-            with suppress(OSError):
-                temporary.unlink()
+        save_measured(key.file, VERSION, {"weights": key.weights, "load_s": load_s})

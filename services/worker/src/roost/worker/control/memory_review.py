@@ -35,6 +35,7 @@ class MemoryReview:
             await asyncio.sleep(monitor.SAMPLE_S)
             self._place_encoders()
             self._core.resizer.review(self._clock(), self._pressure())
+            self._core.growth.review(self._clock())
             self._core.review_turns(self._clock())
             self._driver.dispatch()
 

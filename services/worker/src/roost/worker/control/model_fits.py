@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -28,9 +27,9 @@ from roost.worker.recipes.fit import fit_of
 from roost.worker.recipes.memory import estimate_file_memory
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
+from roost.worker.recipes.servers.sizing import loaded_weights_bytes
 
 _BAD_HEADER: Final = (ArithmeticError, ValueError, OSError, RoostError)  # a source's header may hold any numbers
-_SHRINKS_WEIGHTS: Final = re.compile(r" (?:--cpu[-_]offload[-_]gb|(?:--quantization|-q)(?![ =](?:awq|gptq|compressed|modelopt)))[ =]")
 
 
 class ModelFits:
@@ -61,11 +60,9 @@ class ModelFits:
         details = self._details_of(entry.source)
         if _needs_gguf(entry):
             return int(details.get("converted_bytes" if is_hub_repository(entry.source) else "size_bytes", 0))
-        words = " ".join(("", *entry.command, *entry.args))
-        if entry.size_bytes or _SHRINKS_WEIGHTS.search(words):
+        if entry.size_bytes:
             return 0
-        is_halved = details.get("dtype") == "float32" and "float32" not in words  # vLLM and SGLang load such weights in 16 bits
-        return int(details.get("size_bytes", 0)) // (2 if is_halved else 1)
+        return loaded_weights_bytes(entry, int(details.get("size_bytes", 0)), is_float32=details.get("dtype") == "float32")
 
     def why_unfit(self, name: str) -> str:
         """Return why every load of a model would fail, or "" if no reason is known."""

@@ -83,10 +83,12 @@ class ServerOwnership:
         """Return the addresses of the other live workers by name, as reported by the schedulers in `links`."""
         return {name: address_for_worker(report) for name, report in (await self.peer_reports(links)).items()}
 
-    async def peer_reports(self, links: Sequence[SchedulerLink], *, with_suspects: bool = True) -> dict[str, state_pb2.WorkerLoadReport]:
-        """Return the reports of the other live workers that have an address, by name."""
+    async def peer_reports(
+        self, links: Sequence[SchedulerLink], *, with_suspects: bool = True, most: int = 0
+    ) -> dict[str, state_pb2.WorkerLoadReport]:
+        """Return the reports of the other live workers that have an address, by name. `most` limits each scheduler's list."""
         left_out = {scheduler_pb2.LIVENESS_DEAD} if with_suspects else {scheduler_pb2.LIVENESS_DEAD, scheduler_pb2.LIVENESS_SUSPECT}
-        lists = [_list_workers(channel) for channel in _channels(links)] or [_dial_and_list(each) for each in self._schedulers]
+        lists = [_list_workers(channel, most) for channel in _channels(links)] or [_dial_and_list(each, most) for each in self._schedulers]
         live = [each.report for listed in await asyncio.gather(*lists) for each in listed if each.liveness not in left_out]
         return {each.node_id: each for each in live if (each.peer_address or each.address) and each.node_id != self._settings.name}
 
@@ -165,18 +167,18 @@ def _channels(links: Sequence[SchedulerLink]) -> set[grpc.aio.Channel]:
     return {channel for link in links if (channel := link.channel) is not None}
 
 
-async def _dial_and_list(scheduler: ReportPeer) -> Sequence[scheduler_pb2.WorkerView]:
+async def _dial_and_list(scheduler: ReportPeer, most: int = 0) -> Sequence[scheduler_pb2.WorkerView]:
     with suppress(CannotStart):  # the link reports an unreadable TLS file
         async with open_channel(scheduler.target, tls=scheduler.tls, has_retries=False) as channel:
-            return await _list_workers(channel)
+            return await _list_workers(channel, most)
     return ()
 
 
-async def _list_workers(channel: grpc.aio.Channel) -> Sequence[scheduler_pb2.WorkerView]:
+async def _list_workers(channel: grpc.aio.Channel, most: int = 0) -> Sequence[scheduler_pb2.WorkerView]:
     """Return the workers that a scheduler knows, or none if it does not respond."""
 
     async def call() -> Sequence[scheduler_pb2.WorkerView]:
-        request = scheduler_pb2.GetClusterStateRequest()
+        request = scheduler_pb2.GetClusterStateRequest(max_workers=most)
         return (await scheduler_pb2_grpc.SchedulerStub(channel).GetClusterState(request, timeout=CALL_TIMEOUT_S)).workers
 
     # A link that closes its channel cancels the call. In a task of its own, that does not look like this task's cancellation.

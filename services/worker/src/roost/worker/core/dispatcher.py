@@ -74,9 +74,10 @@ class JobDispatcher:
         for job in self._movable(residency)[:most] if siblings else ():
             if not (free := [each for each in siblings if each.is_serving and self.slots.has_slot_for(each)]):
                 break
-            self._move(job, least_busy(free), now)
-            self.grant(now)
-            moved += 1
+            if large_enough := [each for each in free if each.can_hold(job.lease.need.required)]:
+                self._move(job, least_busy(large_enough), now)
+                self.grant(now)
+                moved += 1
         return moved
 
     def move_to_siblings(self, residency: Residency, now: float) -> None:
@@ -234,6 +235,19 @@ class JobDispatcher:
         self.apply_cache_effects(self.cache.restart_idle(residency, now, cause, need, is_frugal=is_frugal))
         self.advance(now)
 
+    def load_unasked(self, name: str, holding: Holding, need: CacheNeed, cause: Cause, now: float) -> None:
+        """Load a further replica for `need`, although no caller waits for it. Raises ModelTooLarge, NoCapacity."""
+        acquired = self.cache.acquire(name, holding.size_bytes, now, footprint=holding.footprint, need=need)
+        acquired.lease.residency.load_cause = cause
+        self.apply_cache_effects((HoldReload(acquired.lease), *acquired.effects))
+        self.outbox.has_changes = True
+
+    def retire(self, residency: Residency, cause: Cause, now: float) -> None:
+        """Unload a replica once its running requests have ended. It stays if its siblings cannot take its queued ones."""
+        residency.is_replaced = True
+        self.mark_outdated(residency, cause)
+        self.advance(now)
+
     def mark_outdated(self, residency: Residency, cause: Cause) -> None:
         """Start no more requests on a model, and restart it once its running requests have ended."""
         if not residency.is_outdated:
@@ -244,8 +258,14 @@ class JobDispatcher:
         """Restart each model that is outdated and has no running request, if a request or load command waits for it."""
         for residency in [each for each in self._outdated if not each.running]:
             cause = self._outdated.pop(residency)
-            residency.is_outdated = residency.is_growing = False
-            if residency.stage is Stage.READY and residency.leases:
+            is_replaced = residency.is_replaced
+            if is_replaced:
+                self.start_on_siblings(residency, len(residency.leases), now)
+            residency.is_outdated = residency.is_growing = residency.is_replaced = False
+            if is_replaced:
+                if residency.stage is Stage.READY and not (residency.leases or residency.is_fixed):
+                    self.apply_cache_effects(self.cache.unload(residency.name, now, cause).effects)
+            elif residency.stage is Stage.READY and residency.leases:
                 spec = self._catalogue.get(residency.model)
                 self.apply_cache_effects(self.cache.restart(residency, now, cause))
                 holding = Holding(spec.memory_bytes, spec.footprint)

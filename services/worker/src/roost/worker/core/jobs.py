@@ -117,6 +117,7 @@ class Job:
     prompt: OpenPrompt | None = None  # unless it is short; set before it runs
     held_id: int = -1  # of its conversation in the worker's reports, once it runs
     replica: str = ""  # the name of the model's replica that it runs on or waits for; by default the first
+    lost_share: float = 0.0  # of its prefill, which repeats what its server has evicted; set once it runs
     has_begun: bool = False  # it has gone to that replica's server, so it cannot move to another
 
     def __post_init__(self) -> None:

@@ -45,6 +45,7 @@ from roost.worker.core.jobs import Holder, IncomingRequest, Job, OpenPrompt
 from roost.worker.core.loading.commands import LoadCommands
 from roost.worker.core.loading.fetches import ModelFetches
 from roost.worker.core.loading.lifecycle import ModelLifecycle
+from roost.worker.core.memory.growth import CacheGrowth
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions
 from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.memory.sizer import SizedModels
@@ -149,6 +150,7 @@ class WorkerCore:
             catalogue, self.cache, self.slots, self._deadlines, self._outbox, self.tasks, has_fixed_slots=capacity.slots > 0
         )
         self.resizer = ModelResizer(self.cache, self.sizer, self._dispatcher, self.slots.waits, self.expected.load_s)
+        self.growth = CacheGrowth(catalogue, self.sizer, self.resizer, self._dispatcher, self.expected.load_s)
         self.spare_process = SpareProcessPolicy(catalogue, self.cache)
         self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.resizer, self.times, self.failures, self._cache_lost)
         self.fetches = ModelFetches(catalogue, self.cache, self._dispatcher, self.lifecycle, self._outbox)
@@ -181,7 +183,14 @@ class WorkerCore:
         if replica > 1 or self.cache.has_replicas:
             find = None if prompt is None else partial(self.conversations.replica_with, prompt)
             choose = partial(replica_for, self.cache, number=replica, may_start=starts_replica, find_conversation=find)
+        if need.required:
+            choose = partial(self._large_enough, choose, need, now, may_start=not request.is_background)
         return self._arrivals.arrive(request, now, waited_s, time_left_s, max_tokens, need, step, choose)
+
+    def _large_enough(
+        self, choose: Callable[[ModelSpec], str] | None, need: CacheNeed, now: float, spec: ModelSpec, *, may_start: bool
+    ) -> str:
+        return self.growth.replica_for(spec.name if choose is None else choose(spec), need, now, may_start=may_start)
 
     def reject_decision(self, decision_id: str) -> None:
         """Queue a notice to the scheduler that a request was rejected on arrival.
@@ -195,6 +204,9 @@ class WorkerCore:
         known = KnownPrompt(job.input_bytes) if turn is None else self.conversations.begin(job, turn, prompt)
         job.has_begun = True
         self.work.begin(job, known, now)
+        job.lost_share = known.lost / max(1, known.length - known.cached)
+        if known.depth_tokens:
+            self.growth.record_turn(job, known.depth_tokens, now)
         self.slots.mark_changed(job.replica)
         if turn is not None:
             self.conversations_changed()
@@ -210,8 +222,11 @@ class WorkerCore:
     def first_token(self, job: Job, now: float) -> None:
         """Record that a request's prefill is over."""
         self.slots.mark_changed(job.replica)
-        if self.work.first_token(job, now) >= MIN_REPORTED_PREFILL_S:
+        prefill_s = self.work.first_token(job, now)
+        if prefill_s >= MIN_REPORTED_PREFILL_S:
             self._outbox.has_load_changes = True
+        if job.lost_share:
+            self.growth.record_lost_prefill(job, min(1.0, job.lost_share) * prefill_s)
 
     def conversations_changed(self) -> None:
         """Bring the next report forward."""

@@ -117,7 +117,9 @@ class RequestAttempts:
         """Send a request to its model and yield the response."""
         request, job, progress, recorder = run.request, run.job, run.progress, self._recorder
         await self._reconcile(run)
-        if self._resizer.prepare(job, job.lease.need, self._clock()):
+        if job.lease.residency.has_paged_cache:
+            await self._fit_server(run)
+        elif self._resizer.prepare(job, job.lease.need, self._clock()):
             await self._wait_in_queue(run)
         model = await self._ready_model(run)
         self._grant(run)
@@ -166,6 +168,15 @@ class RequestAttempts:
                 if not job.has_output:
                     self._grant(run)
         self._resizer.record_use(job, progress.prompt_tokens + progress.completion_tokens, self._clock())
+
+    async def _fit_server(self, run: AdmittedRequest) -> None:
+        """Wait until the vLLM or SGLang server that the worker has sized is large enough for a request, as far as it can be."""
+        job = run.job
+        while job.lease.residency.has_paged_cache:
+            job.lease.need = run.fit.estimated_need(self._preparation.recipes[job.replica].spec)  # more may be known of it now
+            if not self._core.growth.prepare(job, self._clock()):
+                return
+            await self._wait_in_queue(run)
 
     def _introduce(self, run: AdmittedRequest) -> None:
         """Let the engine's KV cache ask about the request's job."""
@@ -217,6 +228,9 @@ class RequestAttempts:
         """Handle a response that has ended at its length on an engine that does not pause. If it can, it goes on as after a failover."""
         progress = run.progress
         tokens = progress.prompt_tokens + progress.completion_tokens
+        residency = run.job.lease.residency
+        if residency.has_paged_cache and not residency.can_hold(tokens + STEP_TOKENS):
+            self._resizer.record_cut(run.job)
         if not run.fit.was_cut(loaded, progress.prompt_tokens, progress.completion_tokens):
             return
         if not run.tokens:
@@ -246,6 +260,11 @@ class RequestAttempts:
 
     def _puts_right(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
         """Put the cause of a rejection right if that is possible, and return whether the request is to be sent again."""
+        tokens = 0 if loaded.auto_size is None else run.fit.tokens_after_rejection(loaded.auto_size, message)
+        if tokens and self._core.growth.grow(run.job, tokens, self._clock()):
+            run.is_queued = True
+            run.is_answered = False
+            return True
         need = run.fit.need_after_rejection(loaded, message)
         if need is not None and self._grow(run, need):
             run.resume = run.resume and replace(run.resume, paused=None)

@@ -28,6 +28,7 @@ from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job, OpenPrompt
 from roost.worker.core.request_status import RequestStatus, waiting_status
 from roost.worker.driver import EffectDriver
+from roost.worker.engines.command.families.hub_model import PRESETS_WITH_FAMILIES
 from roost.worker.engines.interface import (
     Exported,
     Sampling,
@@ -196,7 +197,9 @@ class RequestRunner:
         fit = RequestFit(engine_input, sampling, request.generated.first_index)
         try:
             spec = self._core.catalogue.get(request.model)
-            need = fit.estimated_need(self._core.catalogue.get(spec.base) if spec.base else spec)
+            base = self._core.catalogue.get(spec.base) if spec.base else spec
+            is_unknown = base.auto_size is None and base.preset in PRESETS_WITH_FAMILIES and self._core.fetches.must_fetch(base.name)
+            need = fit.need_before_download() if is_unknown else fit.estimated_need(base)
             job = self._core.arrive(
                 request,
                 now,

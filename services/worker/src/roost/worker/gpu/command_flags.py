@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import math
 import re
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
@@ -40,6 +41,7 @@ class GpuFlags:
     - `is_single`: it is told not to split the model.
     - `may_spill`: weights may stay in RAM.
     - `is_on_cpu`: it is told to use no GPU.
+    - `has_tensor_size`, `stages`: it names its tensor-parallel size; the length of its pipeline.
     """
 
     gpus: int = 0
@@ -48,6 +50,15 @@ class GpuFlags:
     is_single: bool = False
     may_spill: bool = False
     is_on_cpu: bool = False
+    has_tensor_size: bool = False
+    stages: int = 1
+
+
+def parallel_flags_of(args: Sequence[str]) -> GpuFlags:
+    """Read the sizes of parallelism in the arguments that an entry adds to the vLLM or SGLang preset."""
+    words = [word for word in args if " " not in word]  # others are values, such as a template
+    flags = gpu_flags_of(" ".join(["", *[word for word in words if not re.search(_LLAMA, word)]]))
+    return GpuFlags() if flags.is_llama else replace(flags, may_spill=False)
 
 
 @lru_cache(maxsize=1024)
@@ -66,7 +77,12 @@ def gpu_flags_of(command: str) -> GpuFlags:
     if not (re.search(_LLAMA, command) or values(f"{_LAYERS}|{_SPLIT}|{_SPLIT_MODE}|{_TENSORS}|{_EXPERTS}")):
         sizes = _PARALLEL[:2] if values("--enable-dp-attention") else _PARALLEL  # SGLang's copies then share the same GPUs
         gpus = math.prod(number(flags, 1) for flags in sizes)
-        return GpuFlags(gpus if any(map(values, sizes)) else 0, may_spill=last(_OFFLOAD) not in ("", "0"))
+        return GpuFlags(
+            gpus if any(map(values, sizes)) else 0,
+            may_spill=last(_OFFLOAD) not in ("", "0"),
+            has_tensor_size=bool(values(_PARALLEL[0])),
+            stages=max(1, number(_PARALLEL[1], 1)),
+        )
     named = [int(index) + 1 for index in _DEVICE_NUMBER.findall(" ".join(values(f"{_DEVICES}|{_TENSORS}")))]
     shares = len(re.split("[,/]", split)) if (split := last(_SPLIT)) and "{" not in split else 0
     mode, main_gpu = last(_SPLIT_MODE), number(_MAIN_GPU, 0)

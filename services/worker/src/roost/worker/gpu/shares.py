@@ -25,7 +25,9 @@ def with_share(spec: ModelSpec, setup: GpuSetup, free_bytes: int, *, is_whole: b
     `free_bytes` is what the server will find free on its fullest GPU. `is_whole`: the model has no `size`, and takes whole GPUs.
     """
     if spec.engine == COMMAND and counts_free_memory(spec):
-        fraction = min(1.0, setup.reserved_bytes / max(1, free_bytes))
+        size = spec.auto_size
+        buffer_bytes = size.buffer_bytes // max(1, size.gpus) if size is not None and size.size_bytes else 0  # they are outside its share
+        fraction = min(1.0, (setup.reserved_bytes - buffer_bytes) / max(1, free_bytes))
         setup = replace(setup, fraction=fraction, environment=(*setup.environment, _ALLOW_UNEVEN_GPUS))
     return replace(setup, fraction=min(MAX_FRACTION, setup.fraction)) if is_whole else setup
 

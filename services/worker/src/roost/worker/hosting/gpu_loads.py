@@ -29,6 +29,7 @@ from roost.worker.recipes.gpu_placement import NO_FILE_YET, after_measurement, a
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
+from roost.worker.recipes.servers.sizing import weights_of
 
 # As CUDA, HIP, Vulkan, PyTorch, llama.cpp, vLLM and SGLang word it. A context that is too long for the model's `size` is left out,
 # since no eviction helps it.
@@ -41,6 +42,7 @@ _OUT_OF_MEMORY: Final = re.compile(
 # What a sleeping server is expected to keep of each GPU until that is measured. vLLM keeps 1-2 GiB.
 LEFTOVER_BYTES: Final = 2 * 1024**3
 LEFTOVER_SHARE: Final = 0.125
+PINNED_FACTOR: Final = 1.44  # page-locked buffers are rounded up: 22 GiB for 16.4 GB of weights in vllm-project/vllm#48337
 FULL_SHARE: Final = 0.1  # of its margin; a GPU with no more free memory is full
 
 log = get_logger()
@@ -124,6 +126,8 @@ class GpuLoads:
             await self._monitor.sample()
             if isinstance(error, SizesExceedLimits):
                 self._recipes.set_gpu_history(spec.replica_name, replace(self._recipes[spec.replica_name].facts.gpu, started=None))
+            elif spec.auto_size is not None and spec.auto_size.size_bytes:  # it falls back to whole GPUs
+                raise
             elif isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error.why, spec.replica_name, first_line):
                 raise self._after_out_of_memory(residency, spec, cards, error) from error
             raise
@@ -200,20 +204,28 @@ class GpuLoads:
             await close()
             await self._monitor.wait_released(usage)
         await self._monitor.sample()  # growth that could not be measured was counted as another program's
-        cause, started = residency.unload_cause, self._recipes[residency.name].facts.gpu.started
-        if cause is not None and cause.reason == "crashed" and started and self._is_out_of_memory(cause.detail, residency.name, 0):
+        started = self._recipes[residency.name].facts.gpu.started
+        if started and not residency.has_paged_cache and self.has_run_out_of_memory(residency):
             self._record_out_of_memory(started, usage.cards, was_retry=False)
 
-    def asleep_estimate(self, residency: Residency, spec: ModelSpec) -> Holding | None:
+    def has_run_out_of_memory(self, residency: Residency) -> bool:
+        """Return whether a model that was ready has crashed for lack of GPU memory."""
+        cause = residency.unload_cause
+        return cause is not None and cause.reason == "crashed" and self._is_out_of_memory(cause.detail, residency.name, 0)
+
+    def asleep_estimate(self, residency: Residency, recipe: ModelRecipe) -> Holding | None:
         """Estimate the memory that a loaded model would use in sleep mode, or return None if sleep is not configured for it.
 
-        Unless the host memory for sleep is configured, all of the model's GPU memory is assumed to move to host RAM.
+        Unless the host memory for sleep is configured, it is that of the weights. If their size is unknown, all GPU memory counts.
         """
-        held, stated_bytes = residency.footprint, sleeping_host_bytes(spec)
+        held, stated_bytes = residency.footprint, sleeping_host_bytes(recipe.spec)
         if held is None or not held.cards or stated_bytes is None:
             return None
         gpu_bytes = min(held.gpu_bytes, max(self._space.context_bytes, min(LEFTOVER_BYTES, round(LEFTOVER_SHARE * held.gpu_bytes))))
-        host_bytes = stated_bytes or held.host_bytes + held.gpus * (held.gpu_bytes - gpu_bytes)
+        moved_bytes = held.gpus * (held.gpu_bytes - gpu_bytes)
+        if weights_bytes := weights_of(recipe.spec, recipe.facts.model) or recipe.facts.weights_bytes:
+            moved_bytes = min(moved_bytes, round(PINNED_FACTOR * weights_bytes))
+        host_bytes = stated_bytes or held.host_bytes + moved_bytes
         return _holding(held, gpu_bytes, host_bytes)
 
     async def sleep(self, residency: Residency, model: Sleepable, expected: Holding) -> Holding:

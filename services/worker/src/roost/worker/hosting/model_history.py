@@ -71,11 +71,15 @@ class ModelHistory:
         cause, ready_s = residency.unload_cause or STOPPED, self._clock() - residency.ready_at if residency in self._ready else 0.0
         self._ready.discard(residency)
         self._metrics.unloaded(residency.model, cause.reason)
+        if residency.why_not_asleep:
+            get_logger().warning("model_not_asleep", **log_fields(residency.name), why=residency.why_not_asleep)
         if residency.is_evicted:
             self._metrics.evicted(residency.model)
             get_logger().info("model_evicted", **log_fields(residency.name), size_bytes=residency.size_bytes, to_load=cause.detail)
         else:
             get_logger().info("model_unloaded", **log_fields(residency.name), reason=cause.reason, detail=cause.detail)
+        if residency.why_not_asleep:
+            cause = Cause(cause.reason, f"{cause.detail}; it could not sleep, because {residency.why_not_asleep}")
         self._emit(residency, "slept" if is_asleep else "unloaded", cause, ready_s)
 
     def _emit(self, residency: Residency, event: str, cause: Cause, seconds: float, max_parallel: int = 0) -> None:

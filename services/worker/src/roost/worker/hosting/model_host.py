@@ -33,6 +33,7 @@ from roost.worker.hosting.gpu_turns import GpuTurns
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
 from roost.worker.hosting.ram_sharing import RamSharing
+from roost.worker.hosting.server_corrections import ServerCorrections
 from roost.worker.hosting.server_loads import ServerLoads
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.recipes.entry_changes import EntryChanges
@@ -79,10 +80,14 @@ class _HostedModel:
             self.sleep.interrupt.set()
 
 
+def _cache_tokens(spec: ModelSpec) -> int:
+    return spec.total_context_tokens if spec.auto_size is None else spec.auto_size.cache_tokens
+
+
 def _log_cache(residency: Residency, recipe: ModelRecipe) -> None:
     """Log a load whose KV cache has been made smaller for others."""
     if residency.is_frugal and residency.load_cause is not None:
-        cache_tokens = recipe.spec.total_context_tokens
+        cache_tokens = _cache_tokens(recipe.spec)
         log.info("spare_memory_returned", **log_fields(residency.name), why=residency.load_cause.detail, cache_tokens=cache_tokens)
 
 
@@ -117,7 +122,8 @@ class ModelHost:
         self._core = driver.core
         self._engines = engines
         self._metrics = reports.metrics
-        self.server_loads = ServerLoads(driver.core)
+        self.corrections = ServerCorrections(recipes, reports.logs)
+        self.server_loads = ServerLoads(driver.core, self.corrections, clock)
         self._clock = clock
         self._load_timeout_s = load_timeout_s
         self._hosted: dict[int, _HostedModel] = {}
@@ -280,7 +286,7 @@ class ModelHost:
             is_timed = not (hosted.recipe.lacks_gpu or (isinstance(model, Adoptable) and model.was_resident))
             self._follow_device(residency.name, lacks_gpu=hosted.recipe.lacks_gpu)
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
-            asleep = self.gpus.asleep_estimate(residency, hosted.spec) if self.gpus is not None and can_sleep else None
+            asleep = self.gpus.asleep_estimate(residency, hosted.recipe) if self.gpus is not None and can_sleep else None
             self._recipes.started(residency.name)
             self._changes.load_succeeded(hosted.recipe)
             if residency.is_retry:  # it had its GPUs to itself
@@ -292,6 +298,8 @@ class ModelHost:
                 self._on_timed(hosted.spec)
             self._driver.dispatch()
             await self._hold_then_close(residency, hosted, model)
+            if residency.has_paged_cache and self.gpus is not None and self.gpus.has_run_out_of_memory(residency):
+                self.corrections.failed(residency)
         self._remove(residency, hosted)
         if residency.stage is Stage.LOADING:  # it failed to wake, so its requests wait for a new server
             self._requeue(residency)
@@ -348,11 +356,16 @@ class ModelHost:
         engine = self._engines.get(spec.engine)
         if engine is None:
             raise ModelLoadFailed(spec.name, f"this worker has no engine named {spec.engine}")
+        first_line = self.corrections.lines_so_far(residency)
         try:
             async with asyncio.timeout(self._load_timeout_s) as self._loading[residency]:
                 load = partial(self._load_within_limits, engine, residency, recipe)
                 placed = partial(load, spec) if self.gpus is None else partial(self.gpus.load, residency, recipe, load)
                 model = await self.devices.load(residency, recipe, placed)
+        except ModelLoadFailed as error:
+            if self.corrections.failed(residency, first_line):
+                raise WrongMemoryEstimate(self._recipes[residency.name].holding, is_retry=False) from error
+            raise
         except SizesExceedLimits as error:
             self._recipes.set_size_report(recipe, error.report, has_loaded=False)
             log.info("load_replanned", model=spec.name, reported_bytes=[sum(each) for each in error.report])
@@ -364,7 +377,7 @@ class ModelHost:
             del self._loading[residency]
         elapsed_s = self._clock() - started
         self._metrics.load_ended(residency.model, is_ok=True, seconds=elapsed_s)
-        sizes = {"slots": spec.max_parallel, "cache_tokens": spec.total_context_tokens} if residency.option is not None else {}
+        sizes = {"slots": spec.max_parallel, "cache_tokens": _cache_tokens(spec)} if residency.option is not None else {}
         log.info("model_loaded", **log_fields(residency.name), elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
         return model
 
@@ -380,7 +393,7 @@ class ModelHost:
     async def _hold_then_close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> None:
         """Wait until the model must be unloaded or has crashed, then close it. Return once its memory is free, or the worker stops."""
         while True:
-            if (why := await until(hosted.end, self._watch(model, residency.name))) is not None:
+            if (why := await until(hosted.end, self._watch(model, residency))) is not None:
                 self.mark_lost(residency, why)
             if residency.awake is not None and await self._sleep_then_wake(residency, hosted, model):
                 continue
@@ -397,12 +410,13 @@ class ModelHost:
             else:
                 return
 
-    async def _watch(self, model: LoadedModel, name: str) -> str:
+    async def _watch(self, model: LoadedModel, residency: Residency) -> str:
         """Wait until a ready model is lost, and return why. Meanwhile, follow its server's load."""
+        name = residency.name
         if not isinstance(model, OwnsCache):
             return await boundary.wait_lost(model, model_of(name))
         async with task_scope() as tasks:
-            reading = tasks.create_task(self.server_loads.follow(model, name), name=f"load of {name}")
+            reading = tasks.create_task(self.server_loads.follow(model, residency), name=f"load of {name}")
             why = await boundary.wait_lost(model, model_of(name))
             reading.cancel()
         return why

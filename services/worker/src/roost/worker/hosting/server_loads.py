@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.models.log_fields import log_fields
 from roost.cluster.models.replica_names import model_of
 from roost.service.telemetry.logs import get_logger
+from roost.worker.core.cache.residency import Residency
 from roost.worker.core.worker_core import WorkerCore
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import OwnsCache, ServerLoad
+from roost.worker.hosting.server_corrections import ServerCorrections
 
 POLL_S: Final = 2.0
 
@@ -20,13 +23,18 @@ log = get_logger()
 class ServerLoads:
     """`by_model` has the last load of each server that states one, by replica name. An idle server is not asked."""
 
-    def __init__(self, core: WorkerCore) -> None:
+    def __init__(self, core: WorkerCore, corrections: ServerCorrections, clock: Callable[[], float]) -> None:
+        self._corrections = corrections
+        self._clock = clock
         self.by_model: dict[str, ServerLoad] = {}
         self._core = core
 
-    async def follow(self, model: OwnsCache, name: str) -> None:
+    async def follow(self, model: OwnsCache, residency: Residency) -> None:
         """Follow a ready model's server until cancelled."""
+        name = residency.name
         tokens = await boundary.cache_tokens(model, model_of(name))
+        if residency.has_paged_cache:
+            self._corrections.stated(residency, tokens)
         if not tokens:  # it has no metrics
             return
         log.info("cache_size_read", **log_fields(name), server_cache_tokens=tokens)
@@ -35,6 +43,8 @@ class ServerLoads:
             while True:
                 load = await boundary.server_load(model, model_of(name)) if self._core.slots.running(name) else None
                 self.by_model[name] = load or ServerLoad()
+                if load is not None:
+                    self._core.growth.record_load(name, load.cache_fill, load.waiting, POLL_S, self._clock())
                 await asyncio.sleep(POLL_S)
         finally:
             self.by_model.pop(name, None)

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Final
 
 from roost.cluster.model_spec import AdapterFile, ModelSpec
+from roost.cluster.models.auto_size import AutoSize
 from roost.service.gguf.header import Header
 from roost.worker.checksums import FileVersion
+from roost.worker.engines.command.families.hub_model import HubModel
 from roost.worker.engines.context import MemoryUse
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.llama_layout import Correction, Placement, PlacementKind
@@ -28,6 +31,7 @@ class Machine:
     lost_gpus: int = 0  # how many of `gpus` new processes cannot open
     has_lost_all_gpus: bool = False
     fixed_bytes: int = 0  # of `host_bytes`, held by other workers' pinned models
+    has_spare_cards: bool = False  # the cluster has whole GPUs, or CPU workers, for all of this worker's models
 
     @property
     def open_bytes(self) -> int:
@@ -94,6 +98,31 @@ class GpuHistory:
 
 
 @dataclass(frozen=True, slots=True)
+class ServerFindings:
+    """What the starts of a vLLM or SGLang server have shown. Numbers are 0 until then.
+
+    - `extra_bytes`: the memory that its estimate lacks.
+    - `failures`, `failed_bytes`: how often it has failed in a part of its GPUs, and with which size at last. It then `needs_whole` ones.
+    - `context_limit`: the model's own context. `whole_context`: the shorter one that whole GPUs hold.
+    - `max_batch`: the most requests that a hybrid model has recurrent states for.
+    - `lacks_tool_parser`, `lacks_priorities`: it has rejected those arguments.
+    """
+
+    extra_bytes: int = 0
+    failures: int = 0
+    failed_bytes: int = 0
+    needs_whole: bool = False
+    context_limit: int = 0
+    whole_context: int = 0
+    max_batch: int = 0
+    lacks_tool_parser: bool = False
+    lacks_priorities: bool = False
+
+
+NO_FINDINGS: Final = ServerFindings()
+
+
+@dataclass(frozen=True, slots=True)
 class Facts:
     """What is known of one model.
 
@@ -103,6 +132,8 @@ class Facts:
     - `adapters`, `embeds`: the LoRA adapters and the mode that its requests need.
     - `is_on_cpu`: it is an embedder or reranker that leaves the GPUs to a larger model.
     - `weights_bytes`: the size that its source states, or 0.
+    - `model`, `findings`: of a model that runs on vLLM or SGLang. `model` is None until its config.json has been read.
+    - `auto_size`: the size of that server, or None if it is not sized. It applies only if `is_size_fixed`, as while the server runs.
     """
 
     versions: Versions = field(default_factory=dict)
@@ -115,3 +146,7 @@ class Facts:
     is_on_cpu: bool = False
     weights_bytes: int = 0
     spare_tokens: int = 0
+    model: HubModel | None = None
+    findings: ServerFindings = NO_FINDINGS
+    auto_size: AutoSize | None = None
+    is_size_fixed: bool = False

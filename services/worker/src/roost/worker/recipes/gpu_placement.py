@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -15,7 +16,7 @@ from roost.service.gguf.header import BadGguf
 from roost.worker.engines.command.command_line import preset_of, reserves_gpu_memory
 from roost.worker.engines.gguf.memory import ALL_LAYERS
 from roost.worker.engines.gguf.settings import stated_layers
-from roost.worker.gpu.command_flags import GpuFlags, gpu_flags_of
+from roost.worker.gpu.command_flags import GpuFlags, gpu_flags_of, parallel_flags_of
 from roost.worker.gpu.devices import HEADROOM, VARIABLES
 from roost.worker.recipes.facts import Facts, GpuHistory
 from roost.worker.recipes.gpu_needs import llama_needs
@@ -64,7 +65,7 @@ def place_on_gpus(spec: ModelSpec, facts: Facts, space: GpuSpace, estimate_bytes
             ALL_LAYERS if is_all else sum(placement.split), layers_per_gpu=placement.split, host_experts=placement.host_experts
         )
     else:
-        footprint, setup = _server_layout(spec, facts.gpu, space, estimate_bytes, is_whole=is_whole)
+        footprint, setup = _server_layout(spec, facts, space, estimate_bytes, is_whole=is_whole)
     return replace(spec, footprint=footprint._replace(host_bytes=max(host_bytes, footprint.host_bytes)), gpu_setup=setup)
 
 
@@ -96,12 +97,14 @@ def _llama_layout(spec: ModelSpec, needs: LlamaNeeds, history: GpuHistory, space
     return Footprint.of(list(map(min, sizes, capacities)), device_uses(needs, placement)[-1].total), placement
 
 
-def _server_layout(spec: ModelSpec, history: GpuHistory, space: GpuSpace, size_bytes: int, *, is_whole: bool) -> tuple[Footprint, GpuSetup]:
-    started, flags = history.started, _own_flags(spec)
+def _server_layout(spec: ModelSpec, facts: Facts, space: GpuSpace, size_bytes: int, *, is_whole: bool) -> tuple[Footprint, GpuSetup]:
+    history, flags = facts.gpu, _own_flags(spec)
+    started = history.started
     if started and started.footprint and started.gpu_setup:
         gpus, weights = started.footprint.gpus, started.gpu_setup.reserved_bytes
     else:
-        gpus = spec.gpus or _gpu_count(spec, flags, space, round(size_bytes * (WITH_KV_CACHE if is_whole else 1)))
+        heads = 0 if facts.model is None else facts.model.heads
+        gpus = spec.gpus or _gpu_count(spec, flags, space, round(size_bytes * (WITH_KV_CACHE if is_whole else 1)), heads)
         weights = -(-size_bytes // gpus)
         if is_whole or not weights:
             weights = max(weights, space.capacity_of(gpus) - space.context_bytes)
@@ -121,10 +124,17 @@ def _server_layout(spec: ModelSpec, history: GpuHistory, space: GpuSpace, size_b
     return Footprint(gpus, gpu_bytes, host_bytes), GpuSetup(reserved_bytes=weights)
 
 
-def _gpu_count(spec: ModelSpec, flags: GpuFlags, space: GpuSpace, size_bytes: int) -> int:
+def _gpu_count(spec: ModelSpec, flags: GpuFlags, space: GpuSpace, size_bytes: int, heads: int) -> int:
     """Return how many GPUs a server gets whose entry has no `gpus`: as many as its command asks for, or else as its size needs."""
+    if spec.auto_size is not None:
+        return spec.auto_size.gpus
     if not flags.is_llama:
-        return flags.gpus or server_gpus(size_bytes, space, can_split=preset_of(spec).can_split)
+        by_size = server_gpus(size_bytes, space, can_split=preset_of(spec).can_split)
+        by_size = math.gcd(by_size, heads)  # tensor parallelism divides the attention heads
+        if spec.command or not flags.gpus or flags.has_tensor_size:
+            return flags.gpus or by_size
+        # The preset divides each copy's weights, as far as a pipeline does not.
+        return flags.gpus * max(1, min(by_size // flags.stages, space.max_gpus // flags.gpus))
     if flags.wants_all or not (size_bytes or flags.gpus or flags.is_single):
         return space.max_gpus
     if flags.gpus or flags.is_single:
@@ -171,9 +181,9 @@ def after_out_of_memory(history: GpuHistory, started: ModelSpec, free_bytes: Seq
 
 
 def _own_flags(spec: ModelSpec) -> GpuFlags:
-    """Return the GPU flags of a command that the user wrote out. A preset's flags are Roost's own."""
+    """Return the GPU flags that the user wrote. The llama.cpp preset's are read with its other settings."""
     if not spec.command:
-        return GpuFlags()
+        return parallel_flags_of(spec.args) if preset_of(spec).can_split else GpuFlags()
     variables = [f"{key.removeprefix('env.')}={value}" for key, value in spec.options.items() if key.startswith("env.LLAMA_ARG_")]
     return gpu_flags_of(" ".join(["", *variables, *spec.command, *spec.args]))
 

@@ -15,11 +15,13 @@ from roost.service.files import Version, version_of
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.memory.options import ModelOptions, RunOption
+from roost.worker.engines.command.families.hub_model import HubModel
 from roost.worker.engines.sizes import SizeReport
+from roost.worker.model_files.download.hub_models import has_family, read_local
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.recipes.facts import Facts, GgufFile, GpuHistory, Machine, ServerRam
+from roost.worker.recipes.facts import NO_FINDINGS, Facts, GgufFile, GpuHistory, Machine, ServerFindings, ServerRam
 from roost.worker.recipes.file_facts import find_gguf, have_changed, read_versions
-from roost.worker.recipes.options import options_for, with_option
+from roost.worker.recipes.options import options_for, server_options, with_auto_size, with_option
 from roost.worker.recipes.recipe import ModelRecipe, recipe_for, restart_cause, settings_for
 from roost.worker.recipes.reported import after_report
 from roost.worker.weights_sample import resample
@@ -56,7 +58,7 @@ class ModelRecipes:
         self._further: dict[str, set[str]] = {}  # by model: its replicas in `_wanted`, without the first
         self._quantized: dict[str, set[str]] = {}  # the models that are quantized from each model
         self._causes: dict[str, Cause | None] = {}  # of `restart_cause`, which each request asks for
-        self._options: dict[str, tuple[ModelSpec, Facts, Machine, ModelOptions]] = {}  # with what they were computed from
+        self._options: dict[str, tuple[ModelSpec, Facts, Machine, ModelOptions | None]] = {}  # with their inputs
         self._damaged: set[str] = set()
         self._with_gpus: set[str] = set()  # the loaded models that have had their GPUs, and keep them through a loss
         self._polled: dict[str, list[Version | None]] = {}  # the files of each unusable model at the last poll
@@ -94,9 +96,11 @@ class ModelRecipes:
         return self._recipe(entry, self._with_files(entry, Facts()) if file is None else Facts(file=file))
 
     def options_of(self, name: str) -> ModelOptions | None:
-        """Return the ways in which a GGUF model could start now. Return None for another model, or one whose file has gone."""
+        """Return the ways in which a model could start now. Return None if it has no choice, or if its file has gone."""
         name = name if name in self._wanted else model_of(name)
         recipe = self._wanted.get(name)
+        if recipe is not None and recipe.spec.auto_size is not None:
+            return self._server_options(name, recipe)
         if recipe is None or recipe.facts.file is None or not self.has_files(name):
             return None
         facts = with_option(recipe.facts, None, is_on_cpu=False)
@@ -106,6 +110,13 @@ class ModelRecipes:
         if known is None or known[:3] != (recipe.entry, facts, self.machine):
             options = options_for(recipe_for(recipe.entry, facts, self.machine), recipe.facts.file, self.machine)
             known = self._options[name] = (recipe.entry, facts, self.machine, options)
+        return known[3]
+
+    def _server_options(self, name: str, recipe: ModelRecipe) -> ModelOptions | None:
+        facts = with_option(recipe.facts, None, is_on_cpu=False)
+        known = self._options.get(name)
+        if known is None or known[:3] != (recipe.entry, facts, self.machine):
+            known = self._options[name] = (recipe.entry, facts, self.machine, server_options(recipe.entry, facts, self.machine))
         return known[3]
 
     # --- facts ---
@@ -228,6 +239,9 @@ class ModelRecipes:
         if entry.base or entry.is_simulated:
             return facts
         versions = read_versions(entry, self._store)
+        if has_family(entry):
+            model = read_local(entry, next(iter(self._store.files_of(entry)), None)) or facts.model
+            facts = facts if model == facts.model else replace(facts, model=model, findings=NO_FINDINGS)
         if any(versions.get(path) not in (None, before) for path, before in facts.versions.items()):
             facts = replace(facts, file=None, gpu=GpuHistory(), cache_tokens=None)  # they were for other weights
         elif facts.file is not None and None in versions.values():
@@ -250,6 +264,17 @@ class ModelRecipes:
         """Record the size that a model's source states. It decides the number of GPUs of a server whose files are not on disk."""
         if (recipe := self._wanted[name]).facts.weights_bytes != size_bytes:
             self._set(name, recipe.entry, replace(recipe.facts, weights_bytes=size_bytes))
+
+    def set_hub_model(self, name: str, model: HubModel) -> None:
+        """Record what the hub says of a model whose files are not on disk."""
+        if (recipe := self._wanted[name]).facts.model is None:
+            self._set(name, recipe.entry, replace(recipe.facts, model=model), is_new_entry=True)
+
+    def set_findings(self, model: str, findings: ServerFindings) -> None:
+        """Record what the starts of a model's vLLM or SGLang servers have shown."""
+        for name in (model, *self._further.get(model, ())):
+            if (recipe := self._wanted[name]).facts.findings != findings:
+                self._set(name, recipe.entry, replace(recipe.facts, findings=findings))
 
     def set_adapters(self, name: str, adapters: tuple[AdapterFile, ...]) -> None:
         """Record the LoRA adapters that a model's server must be started with."""
@@ -288,13 +313,16 @@ class ModelRecipes:
             return
         for name, recipe in list(self._wanted.items()):
             follows_pins = recipe.facts.ram is not None and machine.fixed_bytes != before.fixed_bytes
-            if name not in self.running and (recipe.spec.footprint is not None or follows_pins):
+            if name not in self.running and (recipe.spec.footprint is not None or follows_pins or recipe.facts.model is not None):
                 self.refresh(name)
 
     def forgive(self) -> None:
         """Drop the corrections that failed runs have earned, since an operator may have removed their cause."""
         for name in [name for name, recipe in self._wanted.items() if recipe.facts.gpu.factor != 1]:
             self.set_gpu_history(name, replace(self._wanted[name].facts.gpu, factor=1.0))
+        for name, recipe in list(self._wanted.items()):
+            if recipe.facts.findings != NO_FINDINGS and not self.running_replicas(model_of(name)):
+                self.set_findings(model_of(name), ServerFindings(extra_bytes=recipe.facts.findings.extra_bytes))
 
     def _recipe(self, entry: ModelSpec, facts: Facts, *, keeps_gpus: bool = False) -> ModelRecipe:
         machine = replace(self.machine, lost_gpus=0, has_lost_all_gpus=False) if keeps_gpus else self.machine
@@ -327,7 +355,12 @@ class ModelRecipes:
         """Return the recipe with which a model's load begins now, and remember it. `option` is what the core has chosen, if anything."""
         self.check_files(model_of(name))
         self.follow(name)
-        if option is not None and (options := self.options_of(name)) is not None:
+        if (wanted := self._wanted[name]).facts.model is not None:
+            size = None if option is None or wanted.sizing is None else wanted.sizing.at(option.tokens)
+            is_unchanged = size is None and wanted.spec.auto_size is None  # then its measurements still apply
+            facts = replace(wanted.facts, is_size_fixed=True) if is_unchanged else with_auto_size(wanted.facts, size)
+            self._set(name, wanted.entry, facts)
+        elif option is not None and (options := self.options_of(name)) is not None:
             sizes = options.on_cpu if option.is_on_cpu and options.on_cpu is not None else options.sizes
             tokens = min(option.tokens, sizes.most)
             spare_tokens = option.spare_tokens if tokens == option.tokens else 0
@@ -359,8 +392,12 @@ class ModelRecipes:
         self._causes.pop(name, None)
         self._with_gpus.discard(name)
         recipe, is_lost = self._wanted.get(name), self.machine.has_lost_all_gpus
-        if recipe is not None and (is_lost or recipe.spec.footprint is not None or recipe.facts.cache_tokens is not None):
+        if recipe is None:
+            return
+        if is_lost or recipe.spec.footprint is not None or recipe.facts.cache_tokens is not None or recipe.facts.is_size_fixed:
             self._set(name, recipe.entry, with_option(recipe.facts, None, is_on_cpu=recipe.facts.is_on_cpu))
+        if recipe.facts.model is None and has_family(recipe.entry) and read_local(recipe.entry, None):  # its server has downloaded it
+            self.read_files(name)
 
     def restart_cause(self, name: str) -> Cause | None:
         """Return why a model in memory must restart to run by its present recipe, or None."""
@@ -371,4 +408,8 @@ class ModelRecipes:
     def describes_running(self, name: str) -> bool:
         """Return whether the wanted recipe's memory is that of the server in memory, if there is one."""
         running = self.running.get(name)
-        return running is None or (self.restart_cause(name) is None and running.facts.cache_tokens == self._wanted[name].facts.cache_tokens)
+        if running is None:
+            return True
+        started, wanted = running.facts, self._wanted[name].facts
+        is_same_size = (started.cache_tokens, started.is_size_fixed) == (wanted.cache_tokens, wanted.is_size_fixed)
+        return is_same_size and self.restart_cause(name) is None

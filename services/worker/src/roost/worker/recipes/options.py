@@ -1,4 +1,4 @@
-"""Describe the ways in which a GGUF model can run, as the data that the core chooses from. No IO."""
+"""Describe the ways in which a model can run, as the data that the core chooses from. No IO."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from functools import cache
 from typing import Final
 
 from roost.cluster.memory.pools import Holding
+from roost.cluster.model_spec import ModelSpec
+from roost.cluster.models.auto_size import AutoSize
 from roost.worker.core.memory.options import CacheSizes, ModelOptions, RunOption
 from roost.worker.engines.gguf.pooling import pooling_of
 from roost.worker.engines.gguf.settings import stated_layers
@@ -41,7 +43,32 @@ def options_for(least: ModelRecipe, file: GgufFile, machine: Machine) -> ModelOp
 def with_option(facts: Facts, cache_tokens: int | None, *, is_on_cpu: bool, spare_tokens: int = 0) -> Facts:
     """Return the facts of a model that runs with another cache (None: its least) or device. GPU measurements apply to one size only."""
     gpu = replace(facts.gpu, started=None) if cache_tokens == facts.cache_tokens else GpuHistory(facts.gpu.factor)
+    if facts.is_size_fixed:
+        gpu = gpu if facts.auto_size is None else GpuHistory(gpu.factor)
+        facts = replace(facts, auto_size=None, is_size_fixed=False)
     return replace(facts, cache_tokens=cache_tokens, is_on_cpu=is_on_cpu, gpu=gpu, spare_tokens=spare_tokens)
+
+
+def with_auto_size(facts: Facts, size: AutoSize | None) -> Facts:
+    """Return the facts of a vLLM or SGLang server that runs with this size, or without being sized."""
+    return replace(facts, auto_size=size, is_size_fixed=True, gpu=GpuHistory(facts.gpu.factor))
+
+
+def server_options(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelOptions | None:
+    """Return the options of a vLLM or SGLang server, as they are while GPUs are short. Return None if it can have only one size."""
+    machine = replace(machine, has_spare_cards=False)
+    sizing = recipe_for(entry, with_option(facts, None, is_on_cpu=False), machine).sizing
+    if sizing is None:
+        return None
+
+    @cache
+    def option_for(tokens: int) -> RunOption:
+        size = sizing.at(tokens)
+        holding = recipe_for(entry, with_auto_size(facts, size), machine).holding
+        return RunOption(size.cache_tokens, holding, entry.max_parallel, is_paged=True, is_whole=not size.size_bytes)
+
+    most = sizing.most_tokens
+    return ModelOptions(CacheSizes(sizing.least_tokens, most, option_for), most, most)
 
 
 def _sizes(least: ModelRecipe, file: GgufFile, machine: Machine) -> CacheSizes:

@@ -9,12 +9,14 @@ from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.differences import describe, differences
 from roost.worker.core.cache.residency import Cause
 from roost.worker.engines.command.command_line import reserves_gpu_memory, reserves_ram
+from roost.worker.engines.command.families.parsers import TOOL_FLAG, has_flag
 from roost.worker.engines.gguf.pooling import pooling_of
-from roost.worker.recipes.facts import Facts, Machine, ServerRam
+from roost.worker.recipes.facts import NO_FINDINGS, Facts, Machine, ServerRam
 from roost.worker.recipes.gpu_placement import place_on_gpus, uses_gpu
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.lost_gpus import lacks_gpu, may_fall_back
 from roost.worker.recipes.memory import with_cache, with_memory
+from roost.worker.recipes.servers.sizing import ServerSizing, sizing_for, weights_of
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -25,6 +27,7 @@ class ModelRecipe:
     - `allowed_bytes`: the RAM that its server may take. Measurements do not count, or each start would shift the next one's limit.
     - `takes_whole_gpus`: its server reserves memory up front, and has no `size`.
     - `lacks_gpu`: it would use a GPU, but the worker has lost them all. It runs on the CPU if it may.
+    - `sizing`: the sizes that its vLLM or SGLang server could have.
     """
 
     entry: ModelSpec
@@ -33,6 +36,7 @@ class ModelRecipe:
     allowed_bytes: int
     takes_whole_gpus: bool = False
     lacks_gpu: bool = False
+    sizing: ServerSizing | None = None
 
     @property
     def holding(self) -> Holding:
@@ -48,10 +52,25 @@ def recipe_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelRecipe:
     3. A server that is not part of Roost counts with its measured RAM, or else with an estimate, or else with the whole budget.
     4. A model that can use GPUs takes the fewest that hold it. llama.cpp keeps in RAM what does not fit.
     5. If the worker has lost all its GPUs, a model that may is planned as with `gpus = 0`.
+    6. A vLLM or SGLang server without a `size` takes whole GPUs while the cluster has enough. Otherwise it counts with its least cache.
     """
     if entry.base:  # a LoRA adapter runs within the recipe of its base model
         return ModelRecipe(entry, facts, entry, 0)
     spec = settings_for(entry, facts, machine)
+    whole = _recipe_with(spec, entry, facts, machine)
+    sizing = sizing_for(whole.spec, entry, facts, machine)
+    size = facts.auto_size
+    if not facts.is_size_fixed:
+        size = None if sizing is None or machine.has_spare_cards else sizing.at(0)
+    if size is None:
+        return whole
+    if sizing is not None:  # it may have learned more since its start
+        size = size._replace(context_limit=sizing.common.context_limit, reachable_tokens=sizing.common.reachable_tokens)
+    sized = _recipe_with(replace(spec, auto_size=size, size_bytes=size.size_bytes), entry, facts, machine)
+    return replace(sized, sizing=sizing)
+
+
+def _recipe_with(spec: ModelSpec, entry: ModelSpec, facts: Facts, machine: Machine) -> ModelRecipe:
     allowed_bytes, space = spec.size_bytes or machine.open_bytes, machine.gpus
     is_gpu_lost = lacks_gpu(entry, machine)
     if space is not None and not uses_gpu(spec, space):
@@ -77,7 +96,17 @@ def settings_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelSpec:
     spec = replace(entry, gpus=0) if is_on_cpu else entry
     if facts.spare_tokens:
         spec = replace(spec, spare_tokens=facts.spare_tokens)
+    if facts.model is not None or facts.findings != NO_FINDINGS:
+        spec = _with_server_settings(spec, facts)
     return with_cache(spec, facts.file, facts.cache_tokens, _budget_for(spec, machine))
+
+
+def _with_server_settings(spec: ModelSpec, facts: Facts) -> ModelSpec:
+    findings = facts.findings
+    is_stated = has_flag(spec.args, TOOL_FLAG, "--no-enable-auto-tool-choice", "--config", "--chat-template", "--skip-tokenizer-init")
+    parser = "" if facts.model is None or is_stated or findings.lacks_tool_parser else facts.model.parsers.tools
+    max_parallel = min(spec.max_parallel, findings.max_batch or spec.max_parallel)
+    return replace(spec, tool_parser=parser, lacks_priorities=findings.lacks_priorities, max_parallel=max_parallel)
 
 
 def _budget_for(spec: ModelSpec, machine: Machine) -> int:
@@ -86,7 +115,9 @@ def _budget_for(spec: ModelSpec, machine: Machine) -> int:
 
 
 def _on_host(spec: ModelSpec, ram: ServerRam | None, machine: Machine) -> ModelSpec:
-    if ram is not None:
+    if spec.auto_size is not None:  # its measurements may be of other sizes
+        spec = replace(spec, size_bytes=spec.size_bytes or machine.open_bytes)
+    elif ram is not None:
         # Such a server may hold RAM through the GPU, which no measurement of its processes shows.
         is_unified = machine.has_unified_memory and machine.gpus is None and spec.engine == COMMAND and spec.gpus != 0
         fills_its_share = reserves_ram(spec) or (is_unified and reserves_gpu_memory(spec))  # whatever the size of its files
@@ -102,7 +133,8 @@ def _on_host(spec: ModelSpec, ram: ServerRam | None, machine: Machine) -> ModelS
 def _on_gpus(spec: ModelSpec, facts: Facts, machine: Machine, space: GpuSpace, *, is_whole: bool) -> ModelSpec:
     ram = facts.ram
     estimate, host_bytes = (spec.size_bytes, 0) if ram is None else (spec.size_bytes or ram.estimate_bytes, ram.measured.size_bytes)
-    spec = place_on_gpus(spec, facts, space, estimate or facts.weights_bytes, host_bytes, is_whole=is_whole)
+    weights_bytes = weights_of(spec, facts.model) or facts.weights_bytes
+    spec = place_on_gpus(spec, facts, space, estimate or weights_bytes, host_bytes, is_whole=is_whole)
     if ram is None or (footprint := spec.footprint) is None:
         return spec
     size_bytes = sum(max(0, each - space.context_bytes) for each in footprint.gpu_sizes) + footprint.host_bytes
@@ -134,6 +166,8 @@ def _unmet_need(old: ModelSpec, new: ModelSpec) -> Cause | None:
     """Return what requests need of a model that it was not started with."""
     if lacking := [file.name for file in new.adapter_files if file not in old.adapter_files]:
         return Cause("restarted", f"it was started without the adapter {lacking[0]}")
+    if new.tool_parser and not old.tool_parser:
+        return Cause("restarted", "it was started without a tool parser")
     if new.embeds not in (None, old.embeds):
         return Cause("restarted", f"it was started {'without' if new.embeds else 'with'} embeddings")
     return None

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from roost.cluster.errors import ModelTooLarge
 from roost.cluster.memory.card_choice import CardPreference
-from roost.cluster.memory.pools import FreeMemory, Holding, MemoryPool, too_large
+from roost.cluster.memory.pools import Footprint, FreeMemory, Holding, MemoryPool, too_large
 from roost.worker.core.cache.ram_division import NOT_SHARED, RamShare
 from roost.worker.core.cache.residency import Residency, Stage
 
@@ -142,6 +142,11 @@ class MemoryBudget:
             victims.append(each)
         return victims
 
+    def victims_that_sleep(self, wanted: Holding, closing: Iterable[Residency], candidates: Sequence[Residency]) -> list[Residency] | None:
+        """Like `victims`, but a model that can sleep frees only what it would not keep. Return None if that is never enough."""
+        eviction = self._free(closing, self.share.soon_bytes).eviction_for(wanted, map(_freed_by_eviction, candidates))
+        return None if eviction is None else [candidates[at] for at in eviction.victims]
+
     def fits_after(self, wanted: Holding, evicted: Iterable[Residency], kept: Holding) -> bool:
         """Return whether a new model would fit in memory once the models in `evicted` are evicted.
 
@@ -170,3 +175,12 @@ class MemoryBudget:
             if each.awake is not None and each.asleep is not None and each.stage is Stage.CLOSING:  # it is going to sleep
                 free.give(each.asleep, -1)
         return free
+
+
+def _freed_by_eviction(residency: Residency) -> Holding:
+    """Return the memory that a model frees, leaving aside the RAM that its weights would move to."""
+    held, asleep = residency.footprint, residency.asleep
+    if held is None or asleep is None or asleep.footprint is None or residency.stage is not Stage.READY:
+        return residency.holding
+    gpu_bytes = max(0, held.gpu_bytes - asleep.footprint.gpu_bytes)
+    return Holding(held.gpus * gpu_bytes, Footprint(held.gpus, gpu_bytes, 0, held.cards))

@@ -14,7 +14,7 @@ from roost.placement.queueing.fairness import Tenant
 from roost.placement.tuning.values import DEFAULT_TUNING
 from roost.worker.core.cache.ram_division import NOT_SHARED, RamShare
 from roost.worker.core.cache.residency import CacheEffect, Cause, RejectLeases, Residency, Stage
-from roost.worker.core.cache.sleep import begin_sleep, may_sleep, needs_of
+from roost.worker.core.cache.sleep import begin_sleep, needs_of, sleepers_to_stop, why_not_asleep
 from roost.worker.core.cache.table import ResidencyTable, move_leases
 from roost.worker.core.cache.victims import VictimOrder
 from roost.worker.core.fair.loads import FairLoads
@@ -73,7 +73,7 @@ class Evictor:
         others = sorted(
             [each for each in candidates if each is not holder and each not in displaced], key=lambda each: named.get(each.name, math.inf)
         )
-        victims = self._budget.victims(wanted, [*closing, *displaced], others, self._budget.share)
+        victims = self._choose(wanted, [*closing, *displaced], others)
         victims += [
             each for each in displaced if each.stage is not Stage.LOADING or each.urgency == BACKGROUND
         ]  # its own requests run first
@@ -88,17 +88,57 @@ class Evictor:
             if victim.is_in_use:
                 self._table.set_draining(victim, is_draining=True)
                 draining.add(victim.name)
-            else:
-                sleeps = (
-                    self._max_sleepers > 0 and victim not in displaced and may_sleep(self._budget, victim, wanted, [*closing, *victims])
-                )
-                effects.append(
-                    self._table.close(victim, is_eviction=True, cause=Cause("low_memory") if head is None else Cause("evicted", head.model))
-                )
-                victim.closing_since = now
-                if sleeps:
-                    self._go_to_sleep(victim, effects)
+            elif victim.stage is not Stage.CLOSING:  # a sleeper may just have given its RAM to another victim
+                effects += self._evict(victim, wanted, head, None if victim in displaced else [*closing, *victims], now)
         return draining
+
+    def _evict(
+        self, victim: Residency, wanted: Holding, head: Residency | None, leaving: list[Residency] | None, now: float
+    ) -> list[CacheEffect]:
+        """Stop an idle model, or put it to sleep if `wanted` then fits beside all those `leaving`. Without those, it may not sleep."""
+        effects: list[CacheEffect] = []
+        may_sleep = leaving is not None and victim.asleep is not None and victim.stage is Stage.READY
+        if may_sleep and head is not None and self._frees_ram_for(victim, effects):
+            return effects
+        why = self._why_not_asleep(victim, wanted, leaving or []) if may_sleep else ""
+        cause = Cause("low_memory") if head is None else Cause("evicted", head.model)
+        effects.append(self._table.close(victim, is_eviction=True, cause=cause))
+        victim.closing_since = now
+        victim.why_not_asleep = why
+        if may_sleep and not why:
+            self._go_to_sleep(victim, effects)
+        return effects
+
+    def _choose(self, wanted: Holding, closing: list[Residency], candidates: list[Residency]) -> list[Residency]:
+        """Return the victims of a load. Further idle models go too, if all can then sleep instead of being stopped."""
+        victims = self._budget.victims(wanted, closing, candidates, self._budget.share)
+        if not self._max_sleepers or not any(each.asleep is not None for each in victims):
+            return victims
+        idle = [each for each in candidates if each in victims or not each.is_in_use]
+        return self._budget.victims_that_sleep(wanted, closing, idle) or victims
+
+    def _frees_ram_for(self, victim: Residency, effects: list[CacheEffect]) -> bool:
+        """Stop the sleepers, used longer ago, whose RAM a victim needs to sleep. Return whether it must wait until they have gone."""
+        if not self._max_sleepers or sleepers_to_stop(self._budget, victim, [], []) is not None:
+            return False
+        resident = self._table.resident.values()
+        closing = [each for each in resident if each.stage is Stage.CLOSING and not each.is_stuck and each.awake is None]
+        older = sorted([each for each in self._stoppable_sleepers() if each.last_use < victim.last_use], key=lambda each: each.last_use)
+        stopped = sleepers_to_stop(self._budget, victim, closing, older)
+        for each in stopped or ():
+            effects.append(self._table.close(each, is_eviction=False, cause=Cause("evicted", victim.model)))  # noqa: PERF401
+        return stopped is not None
+
+    def _why_not_asleep(self, victim: Residency, wanted: Holding, evicted: list[Residency]) -> str:
+        if self._sleeper_count() >= self._max_sleepers and not (self._max_sleepers and self._stoppable_sleepers()):
+            return f"--max-sleepers is {self._max_sleepers}"
+        return why_not_asleep(self._budget, victim, wanted, evicted)
+
+    def _sleeper_count(self) -> int:
+        return sum([each.awake is not None and each.stage is not Stage.LOADING for each in self._table.resident.values()])
+
+    def _stoppable_sleepers(self) -> list[Residency]:
+        return [each for each in self._table.resident.values() if each.stage is Stage.ASLEEP and each.name not in self._table.waiting]
 
     def _must_wait(self, head: Residency, victims: list[Residency], now: float) -> bool:
         """Return whether a load leaves its victims alone for now. Record those that are blocked."""
@@ -230,13 +270,9 @@ class Evictor:
 
     def _go_to_sleep(self, victim: Residency, effects: list[CacheEffect]) -> None:
         """Put an evicted model to sleep (weights in host RAM). At the limit of sleeping models, unload the least recently used one."""
-        sleepers = [each for each in self._table.resident.values() if each.awake is not None and each.stage is not Stage.LOADING]
-        if len(sleepers) >= self._max_sleepers:
-            if not (asleep := [each for each in sleepers if each.stage is Stage.ASLEEP and each.name not in self._table.waiting]):
-                return
-            effects.append(
-                self._table.close(min(asleep, key=lambda each: each.last_use), is_eviction=False, cause=Cause("evicted", victim.model))
-            )
+        if self._sleeper_count() >= self._max_sleepers:
+            oldest = min(self._stoppable_sleepers(), key=lambda each: each.last_use)
+            effects.append(self._table.close(oldest, is_eviction=False, cause=Cause("evicted", victim.model)))
         begin_sleep(self._budget, victim)
 
     def _victims(self, now: float) -> list[Residency]:

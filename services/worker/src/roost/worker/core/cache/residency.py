@@ -60,10 +60,13 @@ class Residency:
     is_retry: bool = False  # an earlier attempt at this load ran out of GPU memory
     asleep: Holding | None = None  # what it would keep while asleep; None if it cannot sleep
     awake: Holding | None = None  # what it has when ready; set only from going to sleep until it has woken
+    why_not_asleep: str = ""  # why it is being stopped, although it has a sleep mode
     closing_since: float = 0.0
     is_outdated: bool = False  # its recipe has changed, so it starts no request and restarts once the running ones have ended
     is_growing: bool = False  # that restart is for a larger KV cache, so its running responses pause for it
     option: RunOption | None = None  # the KV cache and device that were chosen for its load; None for a model without such a choice
+    stated_tokens: int = 0  # the longest request that its server says it can take, if it has said
+    is_replaced: bool = False  # a larger replica has taken over, so it is unloaded instead of restarted
     is_frugal: bool = False  # memory is being shared out, so its load takes no more than it needs
     is_for_agents: bool = False  # an agent had come when that option was chosen
     load_cause: Cause | None = None  # of a restart that no caller waits for
@@ -122,6 +125,16 @@ class Residency:
     def cards(self) -> tuple[int, ...]:
         """The indexes of its GPUs. Empty on the CPU, and until they are chosen."""
         return () if self.footprint is None else self.footprint.cards
+
+    @property
+    def has_paged_cache(self) -> bool:
+        """Whether the worker has sized a server that manages its own KV cache."""
+        return self.option is not None and self.option.is_paged
+
+    def can_hold(self, tokens: int) -> bool:
+        """Return False if this is such a server, and it must grow for a request of `tokens`."""
+        option = self.option
+        return option is None or not option.is_paged or option.is_whole or tokens <= (self.stated_tokens or option.tokens)
 
     @property
     def can_run(self) -> bool:

@@ -6,8 +6,9 @@ While a model is going to sleep or waking, it is charged the larger of its awake
 from __future__ import annotations
 
 from roost.cluster.memory.pools import Footprint, Holding
+from roost.cluster.sizes import format_size
 from roost.worker.core.cache.budget import MemoryBudget
-from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.cache.residency import Residency
 
 
 def larger(one: Holding, other: Holding) -> Holding:
@@ -51,16 +52,30 @@ def needs_of(load: Residency, resident: Residency | None) -> Holding:
     return growth(resident.asleep, resident.awake)
 
 
-def may_sleep(budget: MemoryBudget, victim: Residency, wanted: Holding, evicted: list[Residency]) -> bool:
-    """Return whether the evicted model `victim` can sleep (move its weights to host RAM) instead of being unloaded.
+def why_not_asleep(budget: MemoryBudget, victim: Residency, wanted: Holding, evicted: list[Residency]) -> str:
+    """Return why an evicted model that has a sleep mode must be stopped instead, or "".
 
-    The weights must fit in host RAM, and the new model that caused the eviction must still fit. `wanted` is the memory that the new model
-    needs, and `evicted` lists all models that make space for it.
+    `wanted` is the memory that the new model needs, and `evicted` lists all models that make space for it.
     """
-    if victim.asleep is None or victim.stage is not Stage.READY:
-        return False
+    if victim.asleep is None:
+        return ""
     asleep = on_gpus_of(victim.holding, victim.asleep)
-    return budget.gpus_for(growth(victim.holding, asleep)) is not None and budget.fits_after(wanted, evicted, asleep)
+    if budget.gpus_for(more := growth(victim.holding, asleep)) is None:
+        return f"the RAM budget (--host-memory) has no space for the {format_size(more.host_bytes)} that its weights would take"
+    if not budget.fits_after(wanted, evicted, asleep):
+        return "the next model needs even the memory that a sleeping server keeps; give that model a smaller `size`"
+    return ""
+
+
+def sleepers_to_stop(
+    budget: MemoryBudget, victim: Residency, closing: list[Residency], sleepers: list[Residency]
+) -> list[Residency] | None:
+    """Return the first of `sleepers` whose RAM a model needs in order to sleep, once `closing` have gone. Return None if none suffice."""
+    if victim.asleep is None:
+        return None
+    more = growth(victim.holding, on_gpus_of(victim.holding, victim.asleep))
+    counts = (count for count in range(len(sleepers) + 1) if budget.fits_after(more, [*closing, *sleepers[:count]], Holding(0)))
+    return next((sleepers[:count] for count in counts), None)
 
 
 def begin_sleep(budget: MemoryBudget, victim: Residency) -> None:

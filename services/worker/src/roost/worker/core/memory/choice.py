@@ -150,12 +150,15 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
     """Return the option to start with, which leaves space for the unloaded models that fit beside `low`.
 
     On a GPU it is half of what could be had, so that those models get a cache too. There they are ignored unless they all fit.
+    A paged cache takes a minute to give memory back. So it gets only that half, and nothing unless they all fit.
     """
     start_tokens = claim.options.start_tokens
     if start_tokens <= low.tokens:
         return low
     left, companions = _beside_unloaded(memory, low)
-    if not companions or not low.gpus or claim.options.on_cpu is not None:
+    if low.is_paged and companions < len(memory.unloaded):
+        return low
+    if not companions or not (low.gpus or low.is_paged) or claim.options.on_cpu is not None:
         return largest_in(left, low, start_tokens)
     if companions < len(memory.unloaded):
         left = memory.free

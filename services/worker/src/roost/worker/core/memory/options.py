@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.memory.pools import Holding
 
+DENSE_FACTOR: Final = 1.5  # code, JSON and other languages have up to this many more tokens per byte, and indented text as many fewer
 STEP_TOKENS: Final = 256  # llama.cpp rounds a KV cache up to a multiple of this
 
 
@@ -17,6 +18,7 @@ class RunOption(NamedTuple):
 
     `offloaded_bytes` are the weights that stay in RAM although the model could use GPUs. `is_on_cpu` marks an encoder that leaves them.
     `spare_tokens` of the cache are there only for a third and later request, so one conversation is unlikely to fill them.
+    `is_paged` marks a server that manages its cache by itself, as vLLM does. If it `is_whole`, it cannot grow.
     """
 
     tokens: int
@@ -25,6 +27,8 @@ class RunOption(NamedTuple):
     offloaded_bytes: int = 0
     is_on_cpu: bool = False
     spare_tokens: int = 0
+    is_paged: bool = False
+    is_whole: bool = False
 
     @property
     def gpus(self) -> int:

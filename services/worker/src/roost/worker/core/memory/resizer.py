@@ -305,7 +305,7 @@ class ModelResizer:
         """Return whether a restart looks useful, at the cost of one option. `_improve` has the last word."""
         running = residency.option
         is_crowded = self._is_crowded(residency.name) or self._tokens_for_two_agents(residency, now) > _tokens_of(residency)
-        if running is None or not (running.offloaded_bytes or running.is_on_cpu or is_crowded):
+        if running is None or running.is_paged or not (running.offloaded_bytes or running.is_on_cpu or is_crowded):
             return False
         options = self._sizer.options_of(residency.name)
         if options is None:
@@ -362,6 +362,9 @@ class ModelResizer:
         if demand is not None:
             demand.forget_waits()
             demand.outgrown_tokens = 0
+        if residency.has_paged_cache and (residency.is_restart or residency.load_cause is not None):
+            for name in (residency.name, residency.model):
+                self._sizer.demand[name].sized_tokens = _tokens_of(residency)
         move = self._last_move.get(residency.name)
         if move is not None and move[0] != residency.option:
             del self._last_move[residency.name]

@@ -46,19 +46,33 @@ class ModelSizer:
 
     def for_load(self, head: Residency, now: float) -> MemoryChoice | None:
         """Choose for the load at the head of the queue. Return None if neither it nor a loaded model has a choice."""
-        options = self.options_of(head.name)
+        resident = self._table.resident.get(head.name)
+        is_asleep = resident is not None and resident.awake is not None  # it wakes with the size that it had
+        options = None if is_asleep else self.options_of(head.name)
         if options is None:
             if all(each.option is None for each in self._table.resident.values()):
                 return None
-            options = ModelOptions.fixed(needs_of(head, self._table.resident.get(head.name)))
+            options = ModelOptions.fixed(needs_of(head, resident))
         need = reduce(CacheNeed.merged, (lease.need for lease in head.leases), NO_NEED)
         is_generous = not (head.is_frugal or head.is_retry)
         claim = self._claim(head.name, options, need, now, is_generous=is_generous)
         view = self._view(head.name, options, now, need.required if head.is_restart else 0, is_background=head.urgency == BACKGROUND)
+        if options.sizes.covering(0).is_paged and is_generous and head.urgency != BACKGROUND:
+            claim = claim._replace(need=self._with_usual_size(head.name, claim, view, now))
         if head.displaced and self._could_return(head.displaced, options.sizes.covering(need.required), view):
             claim = claim._replace(need=claim.need._replace(ample=0), is_generous=False)
         choice = choose(claim, view)
         return choice._replace(is_for_agents=claim.need.spare > 0)
+
+    def _with_usual_size(self, name: str, claim: Claim, view: MemoryView, now: float) -> CacheNeed:
+        """Return the need of a server that is slow to grow. It takes what its recent requests have needed, and is offered its last size."""
+        demand = self._demand_of(name)
+        if demand is None:
+            return claim.need
+        need = claim.need.merged(CacheNeed(ample=demand.sized_tokens))
+        recent_tokens = min(self.recent_tokens(name, now), demand.sized_tokens)
+        can_have = view.reclaimable.has_space_for(claim.options.sizes.covering(recent_tokens).holding)
+        return need.merged(CacheNeed(required=recent_tokens)) if can_have else need
 
     def _could_return(self, displaced: tuple[str, ...], option: RunOption, view: MemoryView) -> bool:
         """Return whether other workers' models that gave way to a load could come back beside it, with smaller caches.
@@ -74,6 +88,10 @@ class ModelSizer:
         """Choose for a loaded model, as if it restarted now."""
         claim = self._claim(name, options, need, now)
         return choose(claim, self._view(name, options, now, need.required, is_background=is_background))
+
+    def for_start(self, name: str, options: ModelOptions, need: CacheNeed, now: float) -> MemoryChoice:
+        """Choose for a further replica, as if it started now beside its siblings."""
+        return choose(self._claim(name, options, need, now), self._view(name, options, now))
 
     def least(self, name: str, options: ModelOptions, now: float) -> RunOption:
         """Return the option with the least cache, on the device that the model would get now."""
@@ -108,9 +126,11 @@ class ModelSizer:
             return None
         sizes = options.on_cpu if running.is_on_cpu and options.on_cpu is not None else options.sizes
         tokens = self.recent_tokens(residency.name, now)
-        if keeps_tool_call:
+        if keeps_tool_call and not running.is_paged:
             tokens = max(tokens, round((1 + NEXT_TURN_SHARE) * self.agent_need(residency.name, now).likely))
         smaller = sizes.covering(tokens)
+        if running.is_paged and (2 * smaller.tokens > running.tokens or now - residency.idle_since < self._restart_s(residency.name)):
+            return None  # it would be away for longer than it has been idle, or for little
         return smaller if smaller.tokens < running.tokens else None
 
     def can_replicate(self, model: str) -> bool:

@@ -31,6 +31,7 @@ from roost.worker.core.timings import UNMEASURED, MeasuredTimes
 
 HIT_SHARE: Final = 0.5  # of a conversation's own tokens, which the server must have had
 CUT_TOKENS: Final = 2048  # a chat template may change fewer at a conversation's end
+MAX_EVICTED: Final = 128
 EVICTION_STEPS: Final = 8  # in which a partial eviction is reported, rounded down
 
 
@@ -77,6 +78,8 @@ class ConversationTracker:
         self._entries: dict[int, _Entry] = {}  # least recently used first
         self._turns = 0
         self._index = ConversationIndex()
+        self._evicted: dict[int, HeldConversation] = {}  # the latest that servers have had no space for
+        self._evicted_index = ConversationIndex()
         self._mirrored: dict[int, HeldConversation] = {}  # the entries that are reported as they are
         self._used_tokens: Counter[str] = Counter()  # the sum of `own_tokens`, by model
         self._capacities: dict[str, CacheCapacity] = {}  # of the loaded models
@@ -115,11 +118,29 @@ class ConversationTracker:
         if len(self._entries) > MAX_REPORTED:
             self._remove(next(iter(self._entries.values())))
         if entry.earlier is None:
-            return KnownPrompt(TextBytes(turn.prompt_bytes), TextBytes(0 if match is None else match.shared_bytes))
+            return self._with_lost(
+                KnownPrompt(TextBytes(turn.prompt_bytes), TextBytes(0 if match is None else match.shared_bytes)), entry, prompt
+            )
         last = entry.earlier.held
         cached = TextBytes(min(turn.prompt_bytes, last.cached_bytes))
         counted_tokens = entry.earlier.prompt_tokens * cached // last.prompt_bytes
-        return KnownPrompt(TextBytes(turn.prompt_bytes), cached, counted_tokens, entry.shared_tokens, is_next_turn=True)
+        known = KnownPrompt(TextBytes(turn.prompt_bytes), cached, counted_tokens, entry.shared_tokens, is_next_turn=True)
+        return known._replace(lost=TextBytes(last.evicted_bytes), depth_tokens=entry.depth)
+
+    def _with_lost(self, known: KnownPrompt, entry: _Entry, prompt: PromptHashes) -> KnownPrompt:
+        """Add that a prompt continues a conversation which its server has evicted, if it does."""
+        match = next(self._evicted_index.matches(entry.held.model, entry.held.tenant, prompt), None) if self._evicted else None
+        if match is None or not is_next_turn(match):
+            return known
+        self._evicted_index.remove(self._evicted.pop(match.held.id))
+        lost = TextBytes(max(0, match.shared_bytes - known.cached))
+        return known._replace(lost=lost, depth_tokens=self._used_tokens[entry.model] + match.held.tokens)
+
+    def _remember_evicted(self, held: HeldConversation) -> None:
+        if held.id in self._evicted or len(self._evicted) >= MAX_EVICTED:
+            self._evicted_index.remove(self._evicted.pop(held.id if held.id in self._evicted else next(iter(self._evicted))))
+        self._evicted[held.id] = held
+        self._evicted_index.add(held)
 
     def replica_with(self, prompt: OpenPrompt, replicas: Sequence[str]) -> str:
         """Return which of a model's replicas has the conversation that a prompt continues, or ""."""
@@ -245,6 +266,7 @@ class ConversationTracker:
                 self._shorten(oldest, excess_tokens)
                 return
             self._remove(oldest)
+            self._remember_evicted(oldest.held)
 
     def _shorten(self, entry: _Entry, excess_tokens: float) -> None:
         """Report that a conversation has lost its last tokens. It keeps its place in the LRU list."""

@@ -14,6 +14,7 @@ class KnownPrompt(NamedTuple):
     """A prompt of `length`, of which the server should have the start, `cached`.
 
     If it continues a conversation, the server has counted `cached_tokens` in that start, or else 0. Others share `shared_tokens` of it.
+    The server has evicted `lost` more of it. A cache of `depth_tokens` would have kept all.
     """
 
     length: TextBytes
@@ -21,6 +22,8 @@ class KnownPrompt(NamedTuple):
     cached_tokens: int = 0
     shared_tokens: int = 0
     is_next_turn: bool = False
+    lost: TextBytes = NO_TEXT
+    depth_tokens: int = 0
 
 
 class ExpectedPrompt(NamedTuple):

@@ -9,8 +9,10 @@ from typing import Final
 
 from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
+from roost.worker.engines.command.families.parsers import has_flag
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of, checkpoints_of, host_override
+from roost.worker.gpu.command_flags import parallel_flags_of
 
 DEFAULT_HOST: Final = "127.0.0.1"
 PLACEHOLDERS: Final = (
@@ -168,17 +170,11 @@ def _checkpoint_environment(spec: ModelSpec) -> Mapping[str, str]:
 def template_of(spec: ModelSpec) -> CommandLine:
     """Build a server's command line from the model's configuration and its preset (built-in defaults), leaving placeholders unfilled."""
     preset, options = preset_of(spec), spec.options
-    context_args = preset.context_args if spec.context_tokens else ""
-    gpu_args = preset.gpu_args if spec.gpu_setup and spec.gpu_setup.devices else ""
-    sleep_args, sleep_env = (preset.sleep_args, preset.sleep_env) if sleeps(spec) else ("", {})
-    slot_args = preset.slot_args if has_managed_slots(spec) else ""
+    sleep_env = preset.sleep_env if sleeps(spec) else {}
     cache_env = preset.shared_cache_env if spec.cache_tokens else {}
-    lora_args, lora_env = (preset.adapters.args, preset.adapters.env) if spec.has_adapters and preset.adapters else ("", ())
-    file = (
-        preset.pinned_file if is_hub_repository(spec.source) and hub_file(spec.source).revision != "main" and not spec.command else "{file}"
-    )
-    parts = (preset.command.replace("{file}", file), _default_args(spec), context_args, gpu_args, sleep_args, lora_args, slot_args)
-    preset_words = " ".join(parts).split()
+    lora_env = preset.adapters.env if spec.has_adapters and preset.adapters else ()
+    file = _file_of(spec)
+    preset_words = " ".join(preset_parts(spec).values()).split()
     if spec.gpu_setup and spec.gpu_setup.host_experts:
         preset_words += ["--override-tensor", host_override(spec.gpu_setup.host_experts)]
     args, args_env = _adapt_args(spec)
@@ -206,6 +202,41 @@ def template_of(spec: ModelSpec) -> CommandLine:
         str(ready_path),
         str(served_name),
     )
+
+
+def _file_of(spec: ModelSpec) -> str:
+    is_pinned = is_hub_repository(spec.source) and hub_file(spec.source).revision != "main" and not spec.command
+    return preset_of(spec).pinned_file if is_pinned else "{file}"
+
+
+def preset_parts(spec: ModelSpec) -> dict[str, str]:
+    """Return the parts of a preset's command in order, each under the name of what it is for. Those that do not apply are empty."""
+    preset = preset_of(spec)
+    has_own_order = spec.lacks_priorities or has_flag(spec.args, "--config", "--scheduling-policy", "--schedule-policy", "--scheduler-cls")
+    return {
+        "program": preset.command.replace("{file}", _file_of(spec)),
+        "defaults": _default_args(spec),
+        "context": preset.context_args if spec.context_tokens else "",
+        "gpus": _gpu_args(spec),
+        "priorities": "" if has_own_order else preset.priority_args,
+        "tools": f"{preset.tool_args} {spec.tool_parser}" if spec.tool_parser else "",
+        "sleep": preset.sleep_args if sleeps(spec) else "",
+        "adapters": preset.adapters.args if spec.has_adapters and preset.adapters else "",
+        "slots": preset.slot_args if has_managed_slots(spec) else "",
+    }
+
+
+def _gpu_args(spec: ModelSpec) -> str:
+    """Return the preset's arguments for its GPUs. Tensor parallelism gets those that the entry's own kinds of parallelism leave."""
+    preset = preset_of(spec)
+    if not (spec.gpu_setup and spec.gpu_setup.devices):
+        return ""
+    flags = parallel_flags_of(spec.args)
+    if not preset.can_split or not flags.gpus:
+        return preset.gpu_args
+    if flags.has_tensor_size:
+        return preset.gpu_args.partition("{gpus}")[2]
+    return preset.gpu_args.replace("{gpus}", str(max(1, len(spec.gpu_setup.devices) // flags.gpus)))
 
 
 def _adapt_args(spec: ModelSpec) -> tuple[list[str], dict[str, str]]:

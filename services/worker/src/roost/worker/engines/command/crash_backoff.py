@@ -30,9 +30,9 @@ class CrashBackoff:
     def crashed(self, spec: ModelSpec, why: str, now: float, *, ran_s: float = 0.0) -> None:
         """Record a failed start, or a crash `ran_s` seconds after the server became ready."""
         before = self._crashes.pop(spec.replica_name, None)
-        count = 1 if before is None or before.settings != settings_of(spec) or ran_s >= STABLE_S else before.count + 1
+        count = 1 if before is None or before.settings != _start_of(spec) or ran_s >= STABLE_S else before.count + 1
         delay_s = 0.0 if count == 1 else min(MAX_DELAY_S, FIRST_DELAY_S * 2 ** min(count - 2, 16))
-        self._crashes[spec.replica_name] = _Crashes(settings_of(spec), count, now + delay_s, why)
+        self._crashes[spec.replica_name] = _Crashes(_start_of(spec), count, now + delay_s, why)
         if len(self._crashes) > MAX_MODELS:
             del self._crashes[next(iter(self._crashes))]
 
@@ -46,7 +46,7 @@ class CrashBackoff:
     def why_delayed(self, spec: ModelSpec, now: float) -> str:
         """Return why the model's server must not be started yet, or ""."""
         crashes = self._crashes.get(spec.replica_name)
-        if crashes is None or crashes.settings != settings_of(spec) or now >= crashes.retry_at:
+        if crashes is None or crashes.settings != _start_of(spec) or now >= crashes.retry_at:
             return ""
         return f"{crashes.count} failures in a row, next start in {crashes.retry_at - now:.0f} s: {crashes.why}"
 
@@ -54,3 +54,9 @@ class CrashBackoff:
 def settings_of(spec: ModelSpec) -> tuple[object, ...]:
     """Return the settings whose change gives a failing model a new chance."""
     return spec.source, spec.preset, spec.command, spec.args, spec.options
+
+
+def _start_of(spec: ModelSpec) -> tuple[object, ...]:
+    """Return those settings, and what the worker changes by itself after a failure."""
+    is_whole = spec.auto_size is None or not spec.auto_size.size_bytes
+    return *settings_of(spec), is_whole, spec.tool_parser, spec.lacks_priorities, spec.max_parallel

@@ -18,7 +18,6 @@ from roost.worker.engines.openai.declaration import SERVER_OPTIONS
 PORT_IS_READY: Final = "none"  # as `ready_path`: the server is ready once its port accepts connections
 _PLAIN_VALUE: Final = re.compile(r"\w[\w.,-]{0,63}|-1", re.ASCII)  # no path, flag or placeholder
 _NAMES_PROJECTOR: Final = re.compile(r"--mmproj|-mm|--?hf|LLAMA_ARG_(MMPROJ|HF)")  # a hub repository brings its own
-_PARSES_ITSELF: Final = re.compile(r"gpt-oss|mistral", re.IGNORECASE)  # vLLM needs no parser for the formats of these models
 
 
 def _check(spec: ModelSpec) -> None:
@@ -121,8 +120,7 @@ def _lacks_tools(spec: ModelSpec) -> bool:
     routes, words = preset_of(spec).routes, (*spec.command, *spec.args)
     flags = {word.partition("=")[0].replace("_", "-") for word in words}
     needed = {"vllm": {"--tool-call-parser", "--enable-auto-tool-choice"}, "sglang": {"--tool-call-parser"}}.get(server_kind(spec), set())
-    is_built_in = server_kind(spec) == "vllm" and _PARSES_ITSELF.search(" ".join((spec.source, *words)))
-    return (routes is not None and "/v1/chat/completions" not in routes) or not (needed <= flags or "--config" in flags or is_built_in)
+    return (routes is not None and "/v1/chat/completions" not in routes) or not (needed <= flags or "--config" in flags or spec.tool_parser)
 
 
 def _lacks_pictures(spec: ModelSpec) -> bool:

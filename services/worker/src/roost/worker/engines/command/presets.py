@@ -40,6 +40,7 @@ class Preset:
     - `command`: the program and its arguments, separated by spaces. `context_args` are added if the entry has a context length.
     - `default_args`; `fit_context_args` without a context length; `cpu_args` on the CPU: added unless the entry's `args` name a
       `--config` file, which they would override.
+    - `priority_args`: make the server's queue read a request's priority. `tool_args`: followed by the name of the model's tool parser.
     - `slot_args`: added so that the worker can save and restore conversations, unless the entry changes the server's slots itself.
     - `shared_cache_env`: set if the slots share one KV cache.
     - `gpu_args`: added if the model runs on GPUs. With `can_split`, a model that is too large for one GPU gets several.
@@ -65,6 +66,8 @@ class Preset:
     default_args: str = ""
     fit_context_args: str = ""
     cpu_args: str = ""
+    priority_args: str = ""
+    tool_args: str = ""
     slot_args: str = ""
     shared_cache_env: Mapping[str, str] = field(default_factory=dict)
     gpu_args: str = ""
@@ -116,7 +119,9 @@ PRESETS: Final[Mapping[str, Preset]] = {
     ),
     "sglang": Preset(
         command="python3 -m sglang.launch_server --model-path {file} --revision {revision} --host {host} --port {port} "
-        "--served-model-name {name} --enable-cache-report",
+        "--served-model-name {name} --enable-cache-report --enable-metrics",
+        priority_args="--enable-priority-scheduling --default-priority-value 0",
+        tool_args="--tool-call-parser",
         context_args="--context-length {context}",
         default_args="--max-running-requests {parallel}",
         gpu_args="--tp-size {gpus} --mem-fraction-static {gpu_fraction}",
@@ -156,6 +161,8 @@ PRESETS: Final[Mapping[str, Preset]] = {
         context_args="--max-model-len {context}",
         default_args="--max-num-seqs {parallel}",
         fit_context_args="--max-model-len -1",
+        priority_args="--scheduling-policy priority",
+        tool_args="--enable-auto-tool-choice --tool-call-parser",
         cpu_args="--gpu-memory-utilization {cpu_fraction}",
         gpu_args="--tensor-parallel-size {gpus} --gpu-memory-utilization {gpu_fraction}",
         can_split=True,
@@ -177,7 +184,9 @@ PRESETS: Final[Mapping[str, Preset]] = {
         start_s=55.0,
         data_flags="--tool-call-parser= --enable-auto-tool-choice --reasoning-parser= --quantization= --dtype= --kv-cache-dtype= "
         "--max-num-batched-tokens= --enforce-eager --enable-prefix-caching --no-enable-prefix-caching --enable-prompt-tokens-details "
-        "--tokenizer-mode= --runner= --cpu-offload-gb= --enable-expert-parallel --seed=",
+        "--tokenizer-mode= --runner= --cpu-offload-gb= --enable-expert-parallel --seed= --scheduling-policy= "
+        "--language-model-only --max-num-seqs= --max-model-len= --no-enable-auto-tool-choice --tensor-parallel-size= -tp= "
+        "--pipeline-parallel-size= -pp= --data-parallel-size= -dp=",
         install="pip install vllm",
     ),
     "whisper.cpp": Preset(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import math
+import re
 import secrets
 import time
 from collections.abc import Callable, Sequence
@@ -33,6 +34,10 @@ from roost.worker.engines.context import EngineContext
 from roost.worker.tasks import task_scope
 
 USAGE_ERROR: Final = 2  # argparse's exit code
+# No speedup causes these errors, so a start without it would only waste a minute.
+_WRONG_SETTINGS: Final = re.compile(
+    r"available Mamba cache blocks|cannot be used with the tokenizer|invalid tool call parser|less than requested memory for kv \(-"
+)
 
 log = get_logger()
 
@@ -140,11 +145,15 @@ class ServerStarter:
                 clock.discount(clock.elapsed_s)
                 continue
             is_mistyped = ready.process.exit_code == USAGE_ERROR and CONNECTOR_FLAG not in why
-            if not ready.speedups or is_mistyped:
+            if not ready.speedups or is_mistyped or self._has_wrong_settings(spec):
                 raise ModelLoadFailed(spec.name, why)
             suspect, speedups = (ready.speedups[0], why), list(ready.speedups[1:])
             log.info("vllm_start_retried", model=spec.name, without=suspect[0].value)
             clock.discount(clock.elapsed_s)
+
+    def _has_wrong_settings(self, spec: ModelSpec) -> bool:
+        output = self._context.logs.get(spec.replica_name)
+        return output is not None and any(map(_WRONG_SETTINGS.search, output.of_last_run()))
 
     def _launch(self, spec: ModelSpec, line: CommandLine) -> Launch:
         launch = launch_of(spec, line, self._context)

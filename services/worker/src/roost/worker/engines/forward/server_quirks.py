@@ -39,6 +39,8 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
     """
     if request.is_count and not _can_count(request, kind):
         raise NotServedHere("the server's tokenizer cannot count this request", "generate 1 token, and read its usage")
+    if kind is ServerKind.SGLANG:  # it serves the highest first, as Roost does
+        return {"priority": request.priority} if request.priority and request.route in (CHAT, COMPLETIONS) else {}
     if kind is not ServerKind.LLAMA_CPP:
         return lowest_first_fields(request.priority) if kind is ServerKind.VLLM else {}
     route = request.route

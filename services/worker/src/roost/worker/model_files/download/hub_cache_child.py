@@ -22,13 +22,14 @@ from huggingface_hub.file_download import repo_folder_name
 from roost.cluster.errors import message_of
 from roost.cluster.models.sources import HubFile
 from roost.worker.checksums import hash_file
+from roost.worker.engines.command.families.hub_model import DESCRIBING_FILES
 from roost.worker.model_files.download.http_download import (
     DownloadFailed,
     check_disk_space,
     emit_json,
 )
 from roost.worker.model_files.download.hub_client import file_metadata, hub_session, needs_library, sha256_in, top_level_files, transfer
-from roost.worker.model_files.download.hub_weights import CONFIGS, weight_files
+from roost.worker.model_files.download.hub_weights import weight_files
 
 TRANSFERS: Final = 4
 PROGRESS_S: Final = 0.25
@@ -92,7 +93,7 @@ def fill_cache(repository: str, revision: str, cache: Path, *, prefers_mistral: 
     emit_json(done=(done := sum(blob.done_bytes for blob in blobs.values())), total=total)
     check_disk_space(folder, total, existing_bytes=done)
 
-    for name in set(CONFIGS).intersection(names):  # first, so that cached weights imply them
+    for name in set(DESCRIBING_FILES).intersection(names):  # first, so that cached weights imply them
         link(name)
 
     def obtain(name: str) -> None:

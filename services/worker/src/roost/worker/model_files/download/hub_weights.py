@@ -9,7 +9,6 @@ from fnmatch import filter as matching
 from typing import Final
 
 INDEX: Final = "model.safetensors.index.json"
-CONFIGS: Final = ("config.json", "params.json", "modules.json")  # say what kind of model the weights are
 _MISTRAL: Final = "consolidated*.safetensors"
 _SHARD: Final = re.compile(r"-\d+-of-(\d+)\.\w+$")
 

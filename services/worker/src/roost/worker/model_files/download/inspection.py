@@ -17,13 +17,13 @@ from typing import Final
 import httpx
 
 from roost.cluster.errors import message_of
-from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.cluster.models.hub_choice import source_of
 from roost.cluster.models.sources import file_name, hub_file, is_hub_repository, needs_file_choice
 from roost.cluster.names import printable
-from roost.cluster.values import Table, table
+from roost.cluster.values import table
 from roost.service.gguf.header import MAGIC, later_shard_number, read_shape, shards_of
 from roost.worker.checksums import short_digest
+from roost.worker.engines.command.families.shape import context_of
 from roost.worker.model_files.convert.llama_shape import llama_shape
 from roost.worker.model_files.convert.model_config import UnsupportedModel
 from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
@@ -33,11 +33,6 @@ from roost.worker.redirects import RedirectRefused, async_redirect_hooks
 
 HEAD_BYTES: Final = 2 * 1024 * 1024  # has a GGUF file's dimensions, which come before its vocabulary
 MAX_NAME: Final = 64  # characters of an architecture or a data type
-_CONTEXT_KEYS: Final = (
-    "max_position_embeddings", "n_positions", "max_seq_len", "seq_length", "model_max_length", "max_target_positions",
-    "max_sequence_length", "max_seq_length", "seq_len",
-)  # fmt: skip
-_SCALED_ROPE: Final = ("su", "longrope", "llama3", "yarn", "deepseek_yarn", "deepseek_llama_scaling")  # the stated length has the factor
 _VOCABULARY: Final = re.compile(rb',\s*"vocab"\s*:')
 
 Details = dict[str, int | str]
@@ -90,16 +85,16 @@ async def _inspect_repository(source: str, read: ReadStart) -> Details:
     except Uninspected as error:
         with suppress(Uninspected):  # Mistral's own format
             config = _json((await read(f"{source}/params.json", HEAD_BYTES))[0])
-            size_bytes = await _weights_bytes(source, "consolidated.safetensors", read) or 0
-            return {"size_bytes": size_bytes, "context_tokens": _context_of(config), "unconvertible": "has no config.json"}
+            size_bytes = await stored_weights_bytes(source, "consolidated.safetensors", read) or 0
+            return {"size_bytes": size_bytes, "context_tokens": context_of(config), "unconvertible": "has no config.json"}
         raise Uninspected(
             f"{error}. For a GGUF repository, write {source}:QUANT or {source}:latest", is_invalid=error.is_invalid
         ) from error
-    safetensors_bytes = await _weights_bytes(source, "model.safetensors", read)
+    safetensors_bytes = await stored_weights_bytes(source, "model.safetensors", read)
     dtype = config.get("dtype") or config.get("torch_dtype")
     found: Details = {
-        "size_bytes": safetensors_bytes or await _weights_bytes(source, "pytorch_model.bin", read) or 0,
-        "context_tokens": _context_of(table(config.get("text_config"))) or _context_of(config),
+        "size_bytes": safetensors_bytes or await stored_weights_bytes(source, "pytorch_model.bin", read) or 0,
+        "context_tokens": context_of(table(config.get("text_config"))) or context_of(config),
         "dtype": dtype if isinstance(dtype, str) and dtype.isidentifier() and len(dtype) <= MAX_NAME else "",
     }
     try:
@@ -112,7 +107,7 @@ async def _inspect_repository(source: str, read: ReadStart) -> Details:
     )
 
 
-async def _weights_bytes(source: str, name: str, read: ReadStart) -> int | None:
+async def stored_weights_bytes(source: str, name: str, read: ReadStart) -> int | None:
     """Return the size of a weights file or of its shards: 0 if that is unknown, and None if the repository has neither."""
     try:
         return (await read(f"{source}/{name}", 1))[1]
@@ -123,16 +118,6 @@ async def _weights_bytes(source: str, name: str, read: ReadStart) -> int | None:
     except Uninspected as error:
         return None if is_missing and error.is_invalid else 0
     return int(found[1]) if found else 0
-
-
-def _context_of(config: Table) -> int:
-    """Return the context length by vLLM's rule: `model_max_length`, or else the smallest of the other keys, times a RoPE factor."""
-    stated = {key: value for key in _CONTEXT_KEYS if type(value := config.get(key)) is int and 0 < value <= MAX_CONTEXT_TOKENS}
-    tokens = stated.get("model_max_length") or min(stated.values(), default=0)
-    rope = table(config.get("rope_parameters")) or table(config.get("rope_scaling"))
-    factor = rope.get("factor")
-    is_scaled = rope.get("rope_type", rope.get("type")) in _SCALED_ROPE or "gemma3" in str(config.get("model_type"))
-    return int(tokens * factor) if not is_scaled and isinstance(factor, int | float) and 1 < factor < MAX_CONTEXT_TOKENS else tokens
 
 
 async def _check_tokenizer(source: str, read: ReadStart) -> None:

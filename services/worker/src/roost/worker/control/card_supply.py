@@ -1,0 +1,90 @@
+"""Find out whether the cluster has whole GPUs for all of this worker's models. While it does, no vLLM or SGLang server needs to share."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import Final
+
+from roost.cluster.catalogue import Catalogue
+from roost.cluster.models.replica_names import model_of
+from roost.service.telemetry.logs import get_logger
+from roost.v1.messages_pb2 import WorkerLoadReport
+from roost.worker.recipes.facts import Machine
+from roost.worker.recipes.model_recipes import ModelRecipes
+
+CHECK_S: Final = 1.0
+MAX_ASK_S: Final = 60.0  # between two questions to the scheduler; the first ones come sooner, while other workers still start
+MAX_PEERS: Final = 256
+ALIKE_SHARE: Final = 0.9  # of this worker's GPU, which another worker's must have to count
+
+ListPeers = Callable[[int], Awaitable[Mapping[str, WorkerLoadReport]]]
+"""Returns the reports of up to so many other workers."""
+
+
+class CardSupply:
+    """Keeps `Machine.has_spare_cards` current. A worker without GPUs counts as one card."""
+
+    def __init__(self, recipes: ModelRecipes, list_peers: ListPeers) -> None:
+        self._recipes = recipes
+        self._list_peers = list_peers
+        self._wanted: int | None = None  # None after a change of the catalogue
+        self._peer_cards = 0
+        recipes.watch_entries(self._entry_changed)
+
+    def _entry_changed(self, _: str) -> None:
+        self._wanted = None
+
+    def update(self) -> int:
+        """Apply what is known. Return how many cards this worker lacks by itself, or 0 if none of its servers could share."""
+        machine = self._recipes.machine
+        if self._wanted is None:
+            is_sizable = any(self._recipes[name].facts.model is not None for name in self._recipes.catalogue.names)
+            self._wanted = wanted_cards(self._recipes.catalogue, machine) if is_sizable else 0
+        lacking = max(0, self._wanted - (1 if machine.gpus is None else len(machine.gpus.capacities)))
+        has_spare_cards = lacking <= self._peer_cards
+        if self._wanted and has_spare_cards != machine.has_spare_cards:
+            get_logger().info("server_sizing_changed", shares=not has_spare_cards, wanted_cards=self._wanted, peer_cards=self._peer_cards)
+            self._recipes.set_machine(replace(machine, has_spare_cards=has_spare_cards))
+        return lacking
+
+    async def run(self) -> None:
+        """Keep doing so until cancelled."""
+        ask_s, asks_at = CHECK_S, 0.0
+        while True:
+            await asyncio.sleep(CHECK_S)
+            lacking = self.update()
+            if not lacking:
+                ask_s, asks_at = CHECK_S, 0.0
+            elif time.monotonic() >= asks_at:
+                peers = await self._list_peers(min(MAX_PEERS, 2 * lacking + 1))
+                self._peer_cards = peer_cards(peers.values(), self._recipes.catalogue, self._recipes.machine)
+                self.update()
+                ask_s = min(MAX_ASK_S, 1.5 * ask_s)
+                asks_at = time.monotonic() + ask_s
+
+
+def wanted_cards(catalogue: Catalogue, machine: Machine) -> int:
+    """Count the cards that the user's models would take if none shared."""
+    own = [spec for spec in catalogue if not (spec.base or spec.is_builtin or spec.is_simulated)]
+    if machine.gpus is None:
+        return sum([bool(spec.memory_bytes or spec.has_file) for spec in own])
+    counts = [max(1, spec.footprint.gpus) for spec in own if spec.footprint is not None]
+    on_cpu = [spec for spec in own if spec.footprint is None and spec.auto_size is not None]
+    return sum([count for count in counts if count <= len(machine.gpus.capacities)]) + len(on_cpu)
+
+
+def peer_cards(peers: Iterable[WorkerLoadReport], catalogue: Catalogue, machine: Machine) -> int:
+    """Count the other workers' cards that could take this worker's models. A worker that serves other models has none."""
+    least_bytes = ALIKE_SHARE * (machine.host_bytes if machine.gpus is None else machine.gpus.capacities[0])
+    count = 0
+    for peer in peers:
+        if peer.draining or peer.shared_ram_id or any(model_of(each.name) not in catalogue for each in peer.models):
+            continue
+        sizes = [pool.capacity_bytes for pool in peer.pools[1:]]
+        if machine.gpus is None and not sizes:
+            sizes = [peer.memory_capacity_bytes]
+        count += sum([size >= least_bytes for size in sizes])
+    return count

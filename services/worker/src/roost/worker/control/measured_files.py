@@ -1,0 +1,36 @@
+"""Read and write the small, versioned JSON files in which workers keep measurements. Several may share them, and the last write wins."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from roost.service.files import SHARED, make_folder, write_file
+from roost.service.telemetry.logs import get_logger
+
+
+def read_measured(file: Path) -> dict[str, Any]:
+    """Return a file's fields, or none if it is missing or unusable. Blocks."""
+    with suppress(OSError, ValueError, RecursionError):
+        if isinstance(saved := json.loads(file.read_bytes()), dict):
+            return saved
+    return {}
+
+
+def save_measured(file: Path, version: int, fields: Mapping[str, object]) -> None:
+    """Replace a file, unless a newer worker has written it. A failure is only logged. Blocks."""
+    if isinstance(found := read_measured(file).get("version"), int) and found > version:
+        return
+    temporary = file.with_suffix(f".{secrets.token_hex(8)}")  # workers in containers have equal process ids
+    try:
+        make_folder(file.parent)
+        write_file(temporary, json.dumps({"version": version, **fields}), SHARED)
+        temporary.replace(file)
+    except OSError as error:
+        get_logger().info("measurement_not_saved", why=str(error))
+        with suppress(OSError):
+            temporary.unlink()

@@ -1,0 +1,87 @@
+"""Show the command that a preset gives a model, with the origin of each part. No IO."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+from roost.cluster.model_spec import GpuSetup, ModelSpec
+from roost.cluster.models.sources import hub_file, is_hub_repository
+from roost.cluster.sizes import format_size
+from roost.worker.engines.command.command_line import preset_of, preset_parts
+from roost.worker.engines.command.families.parsers import has_flag
+from roost.worker.gpu.command_flags import parallel_flags_of
+from roost.worker.recipes.recipe import ModelRecipe
+
+_SECRET_FLAGS: Final = ("--api-key", "--admin-api-key", "--hf-token")
+
+
+def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
+    """Yield each part of a vLLM or SGLang command, and its origin. What is chosen only at a start stays a placeholder."""
+    spec = recipe.spec
+    gpus = 0 if spec.footprint is None else spec.footprint.gpus
+    placed = replace(spec, gpu_setup=GpuSetup(devices=("",) * gpus))
+    is_on_hub = is_hub_repository(spec.source)
+    values = {
+        "{file}": shlex.quote(hub_file(spec.source).repository if is_on_hub else spec.source.removeprefix("path:")),
+        "{revision}": shlex.quote(hub_file(spec.source).revision if is_on_hub else "main"),
+        "{name}": shlex.quote(spec.name),
+        "{gpus}": str(gpus),
+        "{parallel}": str(spec.max_parallel),
+        "{context}": str(spec.context_tokens),
+    }
+    origins = _origins(recipe, gpus)
+    for purpose, words in preset_parts(placed).items():
+        if words.strip():
+            yield " ".join([values.get(word, word) for word in words.split()]), origins.get(purpose, "the preset")
+    if spec.args:
+        yield shlex.join(_without_secrets(spec)), "`args`, which override the above"
+
+
+def _origins(recipe: ModelRecipe, gpus: int) -> dict[str, str]:
+    spec, model = recipe.spec, recipe.facts.model
+    if spec.max_parallel < recipe.entry.max_parallel:
+        batch = "the batch that its recurrent states allow"
+    else:
+        batch = "the preset" if spec.max_parallel == preset_of(spec).parallel else "`limits.parallel`"
+    if recipe.entry.gpus:
+        count = "`gpus`"
+    else:
+        count = "the GPUs that `args` ask for" if parallel_flags_of(spec.args).gpus else "the GPUs that its weights need"
+    return {
+        "defaults": batch if gpus else f"{batch}; {_memory_origin(recipe, 'the whole RAM budget')}",
+        "context": "`limits.context_tokens`",
+        "gpus": f"{count}; {_memory_origin(recipe, 'whole GPUs')}",
+        "tools": f"its family, {model.model_type}" if model else "",
+        "sleep": "`options.sleep`",
+        "adapters": "its adapters",
+    }
+
+
+def _memory_origin(recipe: ModelRecipe, whole: str) -> str:
+    size, model = recipe.spec.auto_size, recipe.facts.model
+    if recipe.entry.size_bytes:
+        return "`size`"
+    if size is not None and size.size_bytes:
+        return f"{format_size(size.size_bytes)} for its weights and {size.cache_tokens:,} tokens, which grows on demand"
+    if size is not None:
+        return f"{whole}, since it has failed with less" if recipe.facts.findings.needs_whole else f"{whole}, as its requests need"
+    if model is None:
+        return f"{whole}, since its config.json has not been read"
+    if model.shape is None:
+        return f"{whole}, since Roost cannot size the architecture {model.model_type}"
+    return f"{whole}, since there is no need or no way to share"
+
+
+def _without_secrets(spec: ModelSpec) -> list[str]:
+    words: list[str] = []
+    is_secret = False
+    for word in spec.args:
+        if word.startswith("-"):
+            is_secret = has_flag([word], *_SECRET_FLAGS)
+            words.append(word.partition("=")[0] if is_secret else word)
+        else:
+            words.append("..." if is_secret else word)
+    return words

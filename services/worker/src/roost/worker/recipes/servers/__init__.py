@@ -1,0 +1,1 @@
+"""Size and configure the vLLM and SGLang servers whose entries leave that to Roost."""
