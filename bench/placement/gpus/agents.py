@@ -33,7 +33,7 @@ class AgentsRun(NamedTuple):
     loads: int
 
 
-def run_agents(folder: Path, seed: int, gpus: int, per_worker: int, agents: int, *, has_whole_cards: bool) -> AgentsRun:  # noqa: PLR0913
+def run_agents(folder: Path, seed: int, gpus: int, per_worker: int, agents: int, *, has_whole_cards: bool) -> AgentsRun:
     """Run them with no `size` at all, or with whole GPUs stated for their model."""
     rng = Random(f"agents {seed}")
     models = {NAME: AGENTS_MODEL} | {f"m{number}": rng.choice(MODELS) for number in range(QUIET_MODELS)}
@@ -43,7 +43,8 @@ def run_agents(folder: Path, seed: int, gpus: int, per_worker: int, agents: int,
         del options[NAME]
     trace = read_prefix_trace(next(folder.rglob("claude_code_sessions.jsonl.gz")))
     conversations = [_on_one_model(each) for each in trace.conversations]
-    trace = replace(trace, conversations=conversations, agents=agents, max_prompt_tokens=MAX_PROMPT_TOKENS, system_tokens=8192, ramp_s=120.0)
+    trace = replace(trace, conversations=conversations, agents=agents)
+    trace = replace(trace, max_prompt_tokens=MAX_PROMPT_TOKENS, system_tokens=8192, ramp_s=120.0)
     simulation = Simulation(**cluster_of(models, CARD_BYTES, gpus, Settings(per_worker), options), models=specs, trace=trace, seed=seed)
 
     times = sorted([rng.uniform(0.0, DURATION_S) for _ in range(round(QUIET_RATE * DURATION_S))])

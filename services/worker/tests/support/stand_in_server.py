@@ -7,6 +7,8 @@ On stand-in GPUs, `vram=MB` takes that much in all, divided among the visible ca
 With --gpu-memory-utilization or --mem-fraction-static it sizes its memory as vLLM or SGLang does, and makes their checks; see `profile`.
 `gate=FILE` holds up that step until the file exists. `fail_once=FILE` exits with the file's text, and removes the file.
 `download=FILE` keeps writing to a file until the gate opens.
+`kv=FIXED_BYTES,TOKEN_BYTES,CONTEXT` gives it a KV cache as vLLM 0.32 has, with its errors, listing and metrics; a token is a word.
+`mamba_blocks=N` and `unknown_flag=FLAG` make it fail as vLLM does for a hybrid model's batch, and for a flag that it lacks.
 With their sleep flags it also has their sleep routes, which move that memory to the host. `refuse=PATH` makes such a route fail.
 """
 
@@ -67,6 +69,22 @@ def profile():
     return {card: int(vllm * gpus.cards[card]["total"]) for card in before if vllm}
 
 
+def fit_cache():
+    """Return the tokens of the KV cache, and the context that --max-model-len -1 then gives."""
+    flags = dict(itertools.pairwise(sys.argv))
+    if FAULTS.get("unknown_flag") in sys.argv:
+        sys.exit(f"vllm: error: unrecognized arguments: {FAULTS['unknown_flag']}")
+    if "kv" not in FAULTS:
+        return 0, 0
+    fixed_bytes, token_bytes, context = map(int, FAULTS["kv"].split(","))
+    tokens = (sum(reserved.values()) - fixed_bytes) // token_bytes
+    if tokens <= 0:
+        sys.exit("ValueError: No available memory for the cache blocks.")
+    if int(flags.get("--max-num-seqs", 0)) > int(FAULTS.get("mamba_blocks", 1024)):
+        sys.exit(f"ValueError: max_num_seqs ({flags['--max-num-seqs']}) exceeds available Mamba cache blocks ({FAULTS['mamba_blocks']}).")
+    return tokens, min(tokens, context)
+
+
 def take_fraction(times=1):
     for card, size_bytes in reserved.items():
         gpus.allocate(card, times * size_bytes)
@@ -114,6 +132,13 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/is_sleeping" and "/sleep?level=1" in sleep_routes:
             self.respond(200, json.dumps({"is_sleeping": bool(weights_on_host)}).encode())
             return
+        if self.path == "/v1/models" and cache_tokens:
+            name = dict(itertools.pairwise(sys.argv))["--served-model-name"]
+            self.respond(200, json.dumps({"data": [{"id": name, "owned_by": "vllm", "max_model_len": context_tokens}]}).encode())
+            return
+        if self.path == "/metrics" and cache_tokens:
+            self.respond(200, f'vllm:cache_config_info{{kv_cache_size_tokens="{cache_tokens}"}} 1.0\n'.encode(), "text/plain")
+            return
         if self.path == "/v1/models" and "owner" in FAULTS:
             self.respond(200, json.dumps({"data": [{"id": "a", "owned_by": FAULTS["owner"]}]}).encode())
             return
@@ -129,6 +154,10 @@ class Handler(BaseHTTPRequestHandler):
             return
         if weights_on_host or "prompt" not in body:
             self.respond(404, b"{}")
+            return
+        if 0 < context_tokens <= len(body["prompt"].split()):
+            message = f"This model's maximum context length is {context_tokens} tokens. However, your prompt contains at least "
+            self.respond(400, json.dumps({"error": {"message": f"{message}{context_tokens + 1} input tokens"}}).encode())
             return
         if is_frozen.is_set() or body["prompt"].startswith("freeze"):
             self.freeze(body)
@@ -147,7 +176,7 @@ class Handler(BaseHTTPRequestHandler):
                 print(error, flush=True)
                 os._exit(1)
         facts = {"argv": sys.argv[2:], "env": dict(os.environ), "model": body["model"], "key": self.headers["authorization"]}
-        facts |= {"pid": os.getpid(), "salt": body.get("cache_salt")}
+        facts |= {"pid": os.getpid(), "salt": body.get("cache_salt"), "cache_tokens": cache_tokens}
         chunk = {"choices": [{"text": os.environ.get("STAND_IN_TEXT") or json.dumps(facts), "finish_reason": "stop"}]}
         if body.get("stream") is False:
             self.respond(200, json.dumps(chunk).encode())
@@ -196,6 +225,7 @@ if "download" in FAULTS:
             partial.write(b"x")
             time.sleep(0.01)
 reserved = profile()
+cache_tokens, context_tokens = fit_cache()
 take_fraction()
 server = ThreadingHTTPServer((FAULTS.get("host", "127.0.0.1"), int(sys.argv[1])), Handler)
 print("stand-in is listening", flush=True)

@@ -204,6 +204,8 @@ class Simulation:
             SimWorker(f"worker-{number:0{len(str(workers - 1))}}", number, *setup, timing, self.agenda, disks=disks)
             for number, setup in zip(range(workers), setups, strict=True)
         ]
+        for worker in self.machines:
+            worker.peers = self.machines
         inject_load_failures(self.machines, failing_loads, [spec.name for spec in specs])
         self.ledger = RequestLog([*(spec.name for spec in specs), *(groups or ())], [worker.node_id for worker in self.machines])
         self.events: list[tuple[float, str]] = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import socket
 import time
@@ -31,9 +32,11 @@ from roost.cli.doctor.findings import (
     warning,
 )
 from roost.cli.doctor.monitoring import GRAFANA_TOKEN_VARIABLE, check_grafana, check_prometheus
+from roost.client.client import RoostClient
 from roost.client.results import ClusterState, ModelForecast, WorkerSnapshot
 from roost.client.transport.targets import parse_schedulers, parse_target
 from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.model_spec import COMMAND
 from roost.cluster.worker_state import Liveness
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import check_tokens_file
@@ -58,6 +61,7 @@ _BROKEN_FILES: Final = {  # what follows from each, and the event in the log
     "tenants": ("the last valid limits still apply", "tenants_not_reloaded"),
     "models": ("the last valid models are still served, but a restart would fail", "catalogue_not_reloaded"),
 }
+MAX_DESCRIBED: Final = 200  # models
 
 
 async def run_checks(
@@ -295,4 +299,16 @@ async def check_gateways(addresses: Sequence[str], tls: TlsFiles | None, timeout
             fix = "check that it runs, that this is its gRPC port (--port), and that the TLS options match"
             why = await _tls_mismatch(address, tls, timeout_s) or health.status
             findings.append(broken(f"the gateway at {address} is not serving: {why}", fix))
+    return findings
+
+
+async def check_reasoning_parsers(client: RoostClient) -> list[Finding]:
+    """Suggest a reasoning parser for each vLLM or SGLang model that needs one and has none."""
+    models = [each.model for each in await client.models()]
+    names = [each.name for each in models if each.engine == COMMAND and not each.base][:MAX_DESCRIBED]
+    findings = []
+    for name in names:
+        if args := (await client.admin.describe(name)).reasoning_args:
+            problem = f"{name} returns its reasoning as a part of `content`"
+            findings.append(warning(problem, f"unless your clients expect that, add {json.dumps(list(args))} to its `args`"))
     return findings

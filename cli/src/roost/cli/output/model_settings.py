@@ -22,4 +22,11 @@ def settings_text(name: str, description: DescribeModelResponse) -> str:
 def description_json(description: DescribeModelResponse) -> dict[str, Json]:
     """Return the file, and the value and origin of each setting by its key."""
     settings: Json = {each.key: {"value": json.loads(each.value_json), "origin": each.origin} for each in description.settings}
-    return {"file": description.file, "effective_settings": settings}
+    command: Json = [{"words": each.words, "origin": each.origin} for each in description.command]
+    return {"file": description.file, "effective_settings": settings} | ({"command": command} if command else {})
+
+
+def command_lines(description: DescribeModelResponse) -> list[str]:
+    """Return a paragraph with the command of a vLLM or SGLang model, and the origin of each part."""
+    parts = [line for each in description.command for line in (f"  {each.words}", f"      # {each.origin}")]
+    return ["", "Its command:", *parts] if parts else []

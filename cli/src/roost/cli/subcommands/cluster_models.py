@@ -17,7 +17,7 @@ from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import AsJson, Timeout
 from roost.cli.output.model_fit import fit_json, fit_lines
-from roost.cli.output.model_settings import description_json, settings_text
+from roost.cli.output.model_settings import command_lines, description_json, settings_text
 from roost.cli.output.tables import console_for_stdout, size_text, table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.model_files import HOW_TO_FREE
@@ -154,7 +154,7 @@ def show(
             origin = _origin_text(entry, is_one_machine=is_one_machine)
             verdicts = _verdicts(entry, is_one_machine=is_one_machine)
             settings = "\n".join([f"# origin: {origin}{changed}", *file, text, *verdicts]).strip()
-            print(printable("\n".join([settings, *fit_lines(fits, is_one_machine=is_one_machine)])))
+            print(printable("\n".join([settings, *command_lines(description), *fit_lines(fits, is_one_machine=is_one_machine)])))
         else:
             rows = table("NAME", "ORIGIN", "SOURCE", "SIZE", *(("PROBLEM",) if is_one_machine else ("CAN SERVE", "CANNOT")))
             for entry in entries:

@@ -15,7 +15,7 @@ from rich.text import Text
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.doctor.findings import Finding, FindingSeverity, check_changes, check_database, check_served
 from roost.cli.doctor.gpu_findings import LocalGpu, bug_report
-from roost.cli.doctor.probes import check_local_files, run_checks
+from roost.cli.doctor.probes import check_local_files, check_reasoning_parsers, run_checks
 from roost.cli.exits import ExitCode
 from roost.cli.extras import missing_extra
 from roost.cli.options import OPERATE, AsJson, Timeout, examples
@@ -102,6 +102,7 @@ def doctor(
                 status = await client.admin.status()
                 findings += [*check_database(status), *check_changes(status)]
                 findings += check_served(await client.admin.entries(MODEL))
+                findings += await check_reasoning_parsers(client)
         if not as_json:
             for each in gpus:
                 _print(str(each))

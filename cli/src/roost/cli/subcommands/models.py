@@ -33,6 +33,7 @@ from roost.cli.options import USE, AsJson, Timeout, examples
 from roost.cli.output.json_views import model_json
 from roost.cli.output.one_machine import machine_models_table
 from roost.cli.output.tables import console_for_stdout, models_table
+from roost.cli.reasoning_parser import add_reasoning_parser
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.model_files import HOW_TO_FREE, USUAL_CATALOGUE, delete_files_of, files, prune
 from roost.cli.subcommands.cluster_entries import show_warnings
@@ -80,7 +81,7 @@ def register(app: typer.Typer) -> None:
         "roost models add any --cluster --member chat --member mine",
         adding,
         "roost models add mine --source path:/models/mine.gguf --set idle_unload_s=300",
-        "roost models add qwen --preset vllm --source hf:Qwen/Qwen3-8B --set size=20GB -- --enforce-eager",
+        "roost models add qwen --preset vllm --source hf:Qwen/Qwen3-8B -- --enforce-eager",
         "roost models add own --set size=2GB -- my-server --port {port}",
     )
     group.command(name="add", epilog=add_examples)(add)
@@ -168,8 +169,10 @@ def add(
             raise InvalidField("member", "makes a group, which has no source, server, alias or base")
         entry: dict[str, object] = {"models": member} if member else build_entry(source, alias or (), (), preset=preset, words=words or ())
         apply_settings(entry := entry | ({"base": base} if base else {}), settings or ())
+        note = await add_reasoning_parser(entry)
         if _is_for_cluster(cluster, file):
             await add_to_cluster(connection, GROUP if member else MODEL, name, entry, as_json=as_json)
+            _show_note(note)
             return
         if (path := _relative_file(source)) is not None:  # a worker would look for it in its models folder
             entry["source"] = f"path:{path}"
@@ -180,9 +183,15 @@ def add(
         if str(entry.get("source", "")).startswith("path:"):
             show_warnings(_file_warnings(catalogue_of(changed, str(file)).get(name)))
         print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Serve it with: roost serve {file}")
+        _show_note(note)
         print("Only processes that read this file serve it. To add a model to all workers of a running cluster, use --cluster.")
 
     run(main, as_json=as_json)
+
+
+def _show_note(note: str) -> None:
+    if note:
+        print_stderr(note)
 
 
 def _file_warnings(spec: ModelSpec) -> Iterator[str]:

@@ -418,6 +418,7 @@ class ModelSpec:
             chosen_aliases=self.chosen_aliases,
             file_bytes=self.size_bytes if self.has_file else 0,
             can_replicate=self.can_replicate,
+            is_auto_sized=self.auto_size is not None,
         )
 
     def __repr__(self) -> str:

@@ -214,6 +214,7 @@ class CatalogueModel:
     why_too_large: str = ""  # the error that its requests get if it exceeds the reporting worker's memory, with the remedy
     lacks_gpu: bool = False  # it would use a GPU, but the reporting worker has lost them all
     can_replicate: bool = False  # the reporting worker can hold several replicas of it, on different GPUs
+    is_auto_sized: bool = False  # the worker sizes its server, and gives a further replica as much memory as one that has grown
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "catalogue.name")
@@ -236,6 +237,7 @@ MODEL_FLAGS: Final = (
     "cannot_generate",
     "lacks_gpu",
     "can_replicate",
+    "is_auto_sized",
 )
 
 

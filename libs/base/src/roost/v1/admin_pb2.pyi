@@ -1399,6 +1399,8 @@ class DescribeModelResponse(_message.Message):
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     GPU_BYTES_FIELD_NUMBER: _builtins.int
     GPU_PROBLEM_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    REASONING_ARGS_FIELD_NUMBER: _builtins.int
     file: _builtins.str
     """Where the worker has, or will have, the model's file. Empty: it has none."""
     unloads_in_s: _builtins.float
@@ -1419,6 +1421,14 @@ class DescribeModelResponse(_message.Message):
     def settings(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelSetting]:
         """The settings that differ from their defaults, without those that could hold a secret."""
 
+    @_builtins.property
+    def command(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommandPart]:
+        """The command that the vLLM or SGLang preset gives it, in order. Empty: it has no such preset."""
+
+    @_builtins.property
+    def reasoning_args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The arguments that would keep its reasoning out of `content`, if its entry lacks them."""
+
     def __init__(
         self,
         *,
@@ -1431,16 +1441,44 @@ class DescribeModelResponse(_message.Message):
         memory_bytes: _builtins.int = ...,
         gpu_bytes: _builtins.int = ...,
         gpu_problem: _builtins.str = ...,
+        command: _abc.Iterable[Global___CommandPart] | None = ...,
+        reasoning_args: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "architecture", b"architecture", "file", b"file", "gpu_bytes", b"gpu_bytes", "gpu_problem", b"gpu_problem", "is_reranker", b"is_reranker", "memory_bytes", b"memory_bytes", "quantization", b"quantization", "settings", b"settings", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "architecture", b"architecture", "command", b"command", "file", b"file", "gpu_bytes", b"gpu_bytes", "gpu_problem", b"gpu_problem", "is_reranker", b"is_reranker", "memory_bytes", b"memory_bytes", "quantization", b"quantization", "reasoning_args", b"reasoning_args", "settings", b"settings", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unloads_in_s: _TypeAlias = _typing.Literal["unloads_in_s"]  # noqa: Y015
     _WhichOneofArgType__unloads_in_s: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unloads_in_s) -> _WhichOneofReturnType__unloads_in_s | None: ...
 
 Global___DescribeModelResponse: _TypeAlias = DescribeModelResponse  # noqa: Y015
+
+@_typing.final
+class CommandPart(_message.Message):
+    """Some words of a server's command line."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORDS_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    words: _builtins.str
+    """The words, quoted for a shell. What is chosen only at a start is a placeholder, such as {port}."""
+    origin: _builtins.str
+    """What has decided them, for people."""
+    def __init__(
+        self,
+        *,
+        words: _builtins.str = ...,
+        origin: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "words", b"words"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CommandPart: _TypeAlias = CommandPart  # noqa: Y015
 
 @_typing.final
 class BackUpRequest(_message.Message):

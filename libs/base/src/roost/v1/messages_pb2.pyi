@@ -1340,6 +1340,7 @@ class CatalogueModel(_message.Message):
     WHY_TOO_LARGE_FIELD_NUMBER: _builtins.int
     LACKS_GPU_FIELD_NUMBER: _builtins.int
     CAN_REPLICATE_FIELD_NUMBER: _builtins.int
+    IS_AUTO_SIZED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     engine: _builtins.str
@@ -1384,6 +1385,8 @@ class CatalogueModel(_message.Message):
     """Whether it would use a GPU, but the worker has lost them all. It then runs on the CPU there, or not at all."""
     can_replicate: _builtins.bool
     """True if the reporting worker can hold several replicas of the model, on different GPUs. False: one, as on an older worker."""
+    is_auto_sized: _builtins.bool
+    """True if the worker sizes its server. A further replica then takes as much memory as one that has grown."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Alternative names for requests, at most 32, with the same limits as name."""
@@ -1430,10 +1433,11 @@ class CatalogueModel(_message.Message):
         why_too_large: _builtins.str = ...,
         lacks_gpu: _builtins.bool = ...,
         can_replicate: _builtins.bool = ...,
+        is_auto_sized: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "group", b"group"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_stop", b"adds_stop", "aliases", b"aliases", "base", b"base", "can_replicate", b"can_replicate", "can_think", b"can_think", "cannot_generate", b"cannot_generate", "cannot_run", b"cannot_run", "chosen_aliases", b"chosen_aliases", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "file_bytes", b"file_bytes", "footprint", b"footprint", "group", b"group", "is_builtin", b"is_builtin", "is_found", b"is_found", "is_variant", b"is_variant", "lacks_gpu", b"lacks_gpu", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes", "why_too_large", b"why_too_large"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_stop", b"adds_stop", "aliases", b"aliases", "base", b"base", "can_replicate", b"can_replicate", "can_think", b"can_think", "cannot_generate", b"cannot_generate", "cannot_run", b"cannot_run", "chosen_aliases", b"chosen_aliases", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "file_bytes", b"file_bytes", "footprint", b"footprint", "group", b"group", "is_auto_sized", b"is_auto_sized", "is_builtin", b"is_builtin", "is_found", b"is_found", "is_variant", b"is_variant", "lacks_gpu", b"lacks_gpu", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes", "why_too_large", b"why_too_large"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

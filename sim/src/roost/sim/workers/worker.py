@@ -103,6 +103,7 @@ class SimWorker:
         self.ended: Callable[[SimRequest], None] = _no_listener
         self.rejected: Callable[[SimRequest, RoostError], None] = _no_listener
         self.migrated: Callable[[Sequence[SimRequest]], None] = _no_listener
+        self.peers: Sequence[SimWorker] = ()  # the cluster's workers
         self.on_change: list[Callable[[], None]] = []
         self.on_arrival: list[Callable[[], None]] = []  # called when a request finds its model ready, so only the load changed
         self._config = config
@@ -245,7 +246,15 @@ class SimWorker:
         if size is None:
             return CacheNeed(required=req.prompt_tokens)
         self._polls.resume()
+        self._ask_peers(req.model)
         return need_of(size, req)
+
+    def _ask_peers(self, model: str) -> None:
+        """Learn the size of a sized model's other replicas before its load, as a real worker does from its scheduler."""
+        if model in self._config.options and not self.core.cache.replica_names(model):
+            peers = [each.core for each in self.peers if each.is_up]
+            sizes = [core.conversations.capacity_tokens(name) for core in peers for name in core.cache.replica_names(model)]
+            self.core.growth.record_peers(model, max(sizes, default=0))
 
     def leave(self, req: SimRequest, *, is_ok: bool) -> None:
         """Remove a completed or cancelled request from this simulated worker, and free the capacity that it used."""
@@ -318,6 +327,7 @@ class SimWorker:
         if not self.is_up:
             return
         self.count_busy()
+        self._ask_peers(model_of(model))
         try:
             self.core.commands.preload(model, self._event_queue.now, leaving=leaving)
         except RoostError:

@@ -26,6 +26,7 @@ from roost.cluster.tracking.worker_memory import holding_of
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, ReportDelta
 from roost.placement.cost.demand import Demand, DemandSnapshot
+from roost.placement.cost.grown_sizes import as_large_as_replicas
 from roost.placement.cost.memory import HeldMemory, held_memory
 from roost.placement.cost.pooled_memory import HeldPools
 from roost.placement.cost.service_times import ServiceTimes
@@ -54,7 +55,14 @@ class WaitEstimator:
     The callback `has_ready(model)` says whether any worker has the model loaded. If so, other workers can copy its files from there.
     """
 
-    def __init__(self, view: ClusterView, has_ready: Callable[[str], bool] = lambda _model: False, tuning: Tuning = DEFAULT_TUNING) -> None:
+    def __init__(
+        self,
+        view: ClusterView,
+        has_ready: Callable[[str], bool] = lambda _model: False,
+        tuning: Tuning = DEFAULT_TUNING,
+        ready_on: Callable[[str], Mapping[str, Candidate]] = lambda _model: {},
+    ) -> None:
+        self._ready_on = ready_on
         self._tuning = tuning
         self._view = view
         self._has_ready = has_ready
@@ -456,12 +464,17 @@ class WaitEstimator:
     def holding(self, candidate: Candidate, model: str) -> Holding:
         """Return the host and GPU memory that the model would use on the worker; zero if unknown."""
         known = self._catalogue_entry(candidate, model)
-        return Holding(0) if known is None else _holding_on(candidate.host, candidate.name_of(model), known)
+        if known is None:
+            return Holding(0)
+        wanted = _holding_on(candidate.host, candidate.name_of(model), known)
+        return as_large_as_replicas(wanted, candidate, known.name, self._ready_on(known.name)) if known.is_auto_sized else wanted
 
     def size_bytes(self, candidate: Candidate, model: str) -> int:
         """Return the memory that the model would use on the worker; 0 if unknown."""
         known = self._catalogue_entry(candidate, model)
-        return 0 if known is None else known.size_bytes
+        if known is None:
+            return 0
+        return self.holding(candidate, model).size_bytes if known.is_auto_sized else known.size_bytes
 
     def _catalogue_entry(self, candidate: Candidate, model: str) -> CatalogueModel | None:
         """Return the model's settings from the worker's list of loadable models, else from the cluster-wide list."""

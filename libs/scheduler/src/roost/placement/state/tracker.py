@@ -36,7 +36,7 @@ class StateTracker:
         self.rules = RuleSwitches(tuning.disabled_rules)
         self.reservations = Reservations(bound_s=bound_s)
         self.fleet = Fleet(view, self.reservations, tuning, self.rules)
-        self.estimates = WaitEstimator(view, self.fleet.has_ready, tuning)
+        self.estimates = WaitEstimator(view, self.fleet.has_ready, tuning, self.fleet.ready_on)
         self.failures = FailureTracker()
         self.fleet.is_in_backoff = self.failures.is_in_backoff
 
@@ -100,7 +100,7 @@ class StateTracker:
         self.reservations.restore(reservations)
         self.fleet = Fleet(self._view, self.reservations, self._tuning, self.rules)
         self.fleet.is_in_backoff = self.failures.is_in_backoff
-        self.estimates = WaitEstimator(self._view, self.fleet.has_ready, self._tuning)
+        self.estimates = WaitEstimator(self._view, self.fleet.has_ready, self._tuning, self.fleet.ready_on)
         for entry in entries.values():
             self.estimates.learn(None, entry)
         self.estimates.restore(learned)

@@ -207,7 +207,9 @@ class WorkerModels:
         checks = PreflightChecks(self.engines, clock=clock)
         checks.add_observer(history.check_failed)
         checks.add_observer(lambda error: metrics.load_ended(error.name, is_ok=False, seconds=0.0))
-        preparation = ModelPreparation(driver, host, recipes, checks, AdapterManager(driver, host, recipes, store))
+        self._card_supply = CardSupply(recipes, lambda query: self.ownership.peer_reports(self._links(), query=query))
+        adapters = AdapterManager(driver, host, recipes, store)
+        preparation = ModelPreparation(driver, host, recipes, checks, adapters, self._card_supply.largest_cache)
         has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
@@ -225,7 +227,6 @@ class WorkerModels:
         self._gpu_changes = GpuChanges(driver, recipes, monitor, self.reconciler, self._forget_failures)
         self.gpu_health.watch(self._gpu_changes.apply)
         self._saved_sizes = SavedSizes(recipes, core.sizer, models_dir, (pool.device for pool in pools[1:]))
-        self._card_supply = CardSupply(recipes, lambda most: self.ownership.peer_reports(self._links(), most=most))
         self.reload.add_all()
         self._card_supply.update()
 

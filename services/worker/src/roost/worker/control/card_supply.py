@@ -1,10 +1,11 @@
-"""Find out whether the cluster has whole GPUs for all of this worker's models. While it does, no vLLM or SGLang server needs to share."""
+"""Find out what the sizes of vLLM and SGLang servers depend on elsewhere: whether GPUs are short, and how large other replicas are."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -12,16 +13,19 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.models.replica_names import model_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1.messages_pb2 import WorkerLoadReport
+from roost.v1.scheduler_pb2 import GetClusterStateRequest
 from roost.worker.recipes.facts import Machine
 from roost.worker.recipes.model_recipes import ModelRecipes
 
 CHECK_S: Final = 1.0
 MAX_ASK_S: Final = 60.0  # between two questions to the scheduler; the first ones come sooner, while other workers still start
+ASK_TIMEOUT_S: Final = 1.0  # before a load
+MAX_REPLICAS: Final = 8
 MAX_PEERS: Final = 256
 ALIKE_SHARE: Final = 0.9  # of this worker's GPU, which another worker's must have to count
 
-ListPeers = Callable[[int], Awaitable[Mapping[str, WorkerLoadReport]]]
-"""Returns the reports of up to so many other workers."""
+ListPeers = Callable[[GetClusterStateRequest], Awaitable[Mapping[str, WorkerLoadReport]]]
+"""Returns the reports of the other workers that a query asks for."""
 
 
 class CardSupply:
@@ -50,6 +54,15 @@ class CardSupply:
             self._recipes.set_machine(replace(machine, has_spare_cards=has_spare_cards))
         return lacking
 
+    async def largest_cache(self, model: str) -> int:
+        """Return the tokens of the largest KV cache that a model has on other workers, or 0."""
+        peers: Mapping[str, WorkerLoadReport] = {}
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ASK_TIMEOUT_S):
+                peers = await self._list_peers(GetClusterStateRequest(model=model, max_workers=MAX_REPLICAS))
+        statuses = [each for peer in peers.values() for each in peer.models if each.name == model]
+        return max([each.work.cache_tokens for status in statuses for each in status.replicas or [status]], default=0)
+
     async def run(self) -> None:
         """Keep doing so until cancelled."""
         ask_s, asks_at = CHECK_S, 0.0
@@ -59,7 +72,7 @@ class CardSupply:
             if not lacking:
                 ask_s, asks_at = CHECK_S, 0.0
             elif time.monotonic() >= asks_at:
-                peers = await self._list_peers(min(MAX_PEERS, 2 * lacking + 1))
+                peers = await self._list_peers(GetClusterStateRequest(max_workers=min(MAX_PEERS, 2 * lacking + 1)))
                 self._peer_cards = peer_cards(peers.values(), self._recipes.catalogue, self._recipes.machine)
                 self.update()
                 ask_s = min(MAX_ASK_S, 1.5 * ask_s)

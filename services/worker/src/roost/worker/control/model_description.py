@@ -14,10 +14,14 @@ from roost.cluster.models.overrides import FOUND, IN_FILE, SET, settings_of
 from roost.service.catalogue_file import CatalogueFile
 from roost.service.gguf.file_types import stated_quantization
 from roost.v1 import admin_pb2
+from roost.worker.control.server_command import command_parts
+from roost.worker.engines.command.families.parsers import reasoning_args
 from roost.worker.engines.gguf.pooling import RANK
 from roost.worker.execution.runtime import Runtime
+from roost.worker.model_files.download.hub_models import has_family
 from roost.worker.model_files.store.paths import ModelPaths
 from roost.worker.recipes.model_recipes import ModelRecipes
+from roost.worker.recipes.recipe import ModelRecipe
 
 MAX_ARCHITECTURE: Final = 64  # characters
 
@@ -57,10 +61,19 @@ async def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir:
     if (observed := runtime.host.device_of(entry.base or model)) is not None:
         description.gpu_bytes = observed.gpu_bytes
     description.gpu_problem = runtime.host.devices.problem_of(entry.base or model)
+    if has_family(recipe.entry):
+        _add_command(description, recipes.running_of(model) or recipe)
     if description.file and recipe.facts.file is not None:
         description.architecture = recipe.facts.file.header.architecture[:MAX_ARCHITECTURE]
         description.quantization = await asyncio.to_thread(stated_quantization, Path(description.file))
     return description
+
+
+def _add_command(description: admin_pb2.DescribeModelResponse, recipe: ModelRecipe) -> None:
+    for words, origin in command_parts(recipe):
+        description.command.add(words=words.encode(errors="replace").decode(), origin=origin.encode(errors="replace").decode())
+    if recipe.facts.model is not None:
+        description.reasoning_args.extend(reasoning_args(recipe.facts.model.parsers, recipe.entry.args))
 
 
 def _origin_of(entry: ModelSpec, file: CatalogueFile) -> str:

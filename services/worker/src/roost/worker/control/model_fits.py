@@ -21,6 +21,7 @@ from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.hub_models import has_family
 from roost.worker.model_files.store.validation import why_file_unsupported, why_source_unsupported
 from roost.worker.recipes.facts import GgufFile
 from roost.worker.recipes.fit import fit_of
@@ -171,6 +172,10 @@ class ModelFits:
         if file is not None:
             with suppress(*_BAD_HEADER):
                 await asyncio.to_thread(file.layers)
+        elif has_family(entry) and is_hub_repository(entry.source) and self._recipes[name].facts.model is None:
+            model = await self._headers.hub_model(entry)
+            if model is not None and name in self._recipes and self._recipes[name].entry == entry:
+                self._recipes.set_hub_model(name, model)
         elif _needs_gguf(entry) and is_fetched(entry.source) and not is_hub_repository(entry.source):
             try:
                 await self._headers.read(entry)
@@ -196,6 +201,10 @@ def _fill_in(message: admin_pb2.ModelFit, recipe: ModelRecipe) -> None:
     message.slots, message.max_slots = spec.max_parallel, spec.max_parallel
     message.wanted_slots = recipe.entry.max_parallel
     message.cache_tokens = spec.cache_tokens
+    if (size := spec.auto_size) is not None:
+        message.context_tokens = min(size.cache_tokens, size.reachable_tokens)
+        message.max_context_tokens = size.reachable_tokens
+        message.cache_tokens = size.cache_tokens
     file = recipe.facts.file
     if spec.engine == LLAMA_SERVER and file is not None and has_mtp_head(file.header):
         message.has_mtp_head = any(MTP_TENSOR in name for layer in file.layers() for name in layer)

@@ -30,6 +30,8 @@ MAX_CONCURRENT_CALLS: Final = 16
 FIRST_CHECK_S: Final = 5.0  # how long a server's first sync waits for its first check
 UNLOAD_DELAY_S: Final = 15.0  # the longest that unloads wait for a claim to be confirmed
 LINK_POLL_S: Final = 0.25
+StateQuery = scheduler_pb2.GetClusterStateRequest
+EVERYTHING: Final = StateQuery()
 
 log = get_logger()
 
@@ -84,11 +86,13 @@ class ServerOwnership:
         return {name: address_for_worker(report) for name, report in (await self.peer_reports(links)).items()}
 
     async def peer_reports(
-        self, links: Sequence[SchedulerLink], *, with_suspects: bool = True, most: int = 0
+        self, links: Sequence[SchedulerLink], *, with_suspects: bool = True, query: StateQuery = EVERYTHING
     ) -> dict[str, state_pb2.WorkerLoadReport]:
-        """Return the reports of the other live workers that have an address, by name. `most` limits each scheduler's list."""
+        """Return the reports of the other live workers that have an address, by name. `query` can limit which."""
         left_out = {scheduler_pb2.LIVENESS_DEAD} if with_suspects else {scheduler_pb2.LIVENESS_DEAD, scheduler_pb2.LIVENESS_SUSPECT}
-        lists = [_list_workers(channel, most) for channel in _channels(links)] or [_dial_and_list(each, most) for each in self._schedulers]
+        lists = [_list_workers(channel, query) for channel in _channels(links)] or [
+            _dial_and_list(each, query) for each in self._schedulers
+        ]
         live = [each.report for listed in await asyncio.gather(*lists) for each in listed if each.liveness not in left_out]
         return {each.node_id: each for each in live if (each.peer_address or each.address) and each.node_id != self._settings.name}
 
@@ -167,19 +171,18 @@ def _channels(links: Sequence[SchedulerLink]) -> set[grpc.aio.Channel]:
     return {channel for link in links if (channel := link.channel) is not None}
 
 
-async def _dial_and_list(scheduler: ReportPeer, most: int = 0) -> Sequence[scheduler_pb2.WorkerView]:
+async def _dial_and_list(scheduler: ReportPeer, query: StateQuery = EVERYTHING) -> Sequence[scheduler_pb2.WorkerView]:
     with suppress(CannotStart):  # the link reports an unreadable TLS file
         async with open_channel(scheduler.target, tls=scheduler.tls, has_retries=False) as channel:
-            return await _list_workers(channel, most)
+            return await _list_workers(channel, query)
     return ()
 
 
-async def _list_workers(channel: grpc.aio.Channel, most: int = 0) -> Sequence[scheduler_pb2.WorkerView]:
+async def _list_workers(channel: grpc.aio.Channel, query: StateQuery = EVERYTHING) -> Sequence[scheduler_pb2.WorkerView]:
     """Return the workers that a scheduler knows, or none if it does not respond."""
 
     async def call() -> Sequence[scheduler_pb2.WorkerView]:
-        request = scheduler_pb2.GetClusterStateRequest(max_workers=most)
-        return (await scheduler_pb2_grpc.SchedulerStub(channel).GetClusterState(request, timeout=CALL_TIMEOUT_S)).workers
+        return (await scheduler_pb2_grpc.SchedulerStub(channel).GetClusterState(query, timeout=CALL_TIMEOUT_S)).workers
 
     # A link that closes its channel cancels the call. In a task of its own, that does not look like this task's cancellation.
     (result,) = await asyncio.gather(call(), return_exceptions=True)

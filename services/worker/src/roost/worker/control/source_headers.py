@@ -14,14 +14,17 @@ from roost.cluster.errors import message_of
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.sources import file_name, projector_sources
 from roost.service.gguf.header import MAGIC, BadGguf, read_header, shards_of
+from roost.worker.engines.command.families.hub_model import HubModel
 from roost.worker.engines.gguf.engine import projector_of
 from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.hub_models import read_remote
 from roost.worker.model_files.download.inspection import ReadStart
 from roost.worker.recipes.facts import GgufFile
 from roost.worker.recipes.file_facts import read_gguf
 
 HEADER_BYTES: Final = (2**18, 2**24, 2**26)  # tried in turn: a header without a vocabulary, a usual one, and the limit
 MAX_REMEMBERED: Final = 256
+HUB_TIMEOUT_S: Final = 5.0
 TIMEOUT_S: Final = 60.0  # for all files of a model
 
 
@@ -36,6 +39,13 @@ class SourceHeaders:
     def known(self, entry: ModelSpec) -> GgufFile | BadGguf | None:
         """Return what the last read of the entry's source has found, if anything."""
         return self._known.get(_files_of(entry))
+
+    async def hub_model(self, entry: ModelSpec) -> HubModel | None:
+        """Describe a vLLM or SGLang model that is on the hub. Return None if that cannot be read soon."""
+        with suppress(Uninspected, TimeoutError):
+            async with asyncio.timeout(HUB_TIMEOUT_S):
+                return await read_remote(entry.preset, entry.source, self._reader_of(entry))
+        return None
 
     async def read(self, entry: ModelSpec) -> None:
         """Read the entry's source, unless it is known to be valid. Raises Uninspected."""

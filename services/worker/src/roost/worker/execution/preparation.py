@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
 from roost.cluster.embedding import Input
@@ -18,7 +20,10 @@ from roost.worker.requests.preflight import PreflightChecks
 
 
 class ModelPreparation:
-    """The steps that come before the admission of both requests and load commands."""
+    """The steps that come before the admission of both requests and load commands.
+
+    `largest_cache` returns the tokens of a model's largest KV cache on other workers.
+    """
 
     def __init__(
         self,
@@ -27,7 +32,9 @@ class ModelPreparation:
         recipes: ModelRecipes,
         checks: PreflightChecks,
         adapters: AdapterManager,
+        largest_cache: Callable[[str], Awaitable[int]],
     ) -> None:
+        self._largest_cache = largest_cache
         self.recipes = recipes
         self.adapters = adapters
         self._host = host
@@ -55,6 +62,8 @@ class ModelPreparation:
             await self._checks.check_model(spec)
             if isinstance(prompt, Chat) or (isinstance(prompt, UpstreamBody) and prompt.route is CHAT):
                 await self._checks.check_chat(spec)
+            if spec.auto_size is not None:
+                self._core.growth.record_peers(spec.name, await self._largest_cache(spec.name))
             if spec.has_adapters:
                 await self.adapters.prepare_start(spec, adapter)
 

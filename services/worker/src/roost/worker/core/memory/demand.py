@@ -28,6 +28,7 @@ class RecentDemand:
         self.waited_s = 0.0
         self.awaited_tokens = 0  # the cache that the longest of those waits was for; it does not fade while their responses go on
         self.outgrown_tokens = 0  # the context that has cut a response short since then
+        self.peer_tokens = 0  # the largest cache of its model's replicas on other workers, as known before its load
         self.sized_tokens = 0  # the paged cache that it has last grown or shrunk to
         self._longest_wait_s = 0.0
         self._needs: list[_PastNeed] = []  # each is later and smaller than the one before

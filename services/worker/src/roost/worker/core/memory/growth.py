@@ -109,6 +109,10 @@ class CacheGrowth:
         if waiting and cache_fill >= FULL_SHARE:
             demand.record_wait(tokens, waiting * seconds)
 
+    def record_peers(self, model: str, cache_tokens: int) -> None:
+        """Record the largest cache that a model has on other workers, before it loads here."""
+        self._sizer.demand[model].peer_tokens = cache_tokens
+
     def record_turn(self, job: Job, depth_tokens: int, now: float) -> None:
         """Record that a conversation has returned, which takes a cache of `depth_tokens` to keep."""
         if job.lease.residency.has_paged_cache and not job.is_background:

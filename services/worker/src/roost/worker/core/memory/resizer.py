@@ -361,7 +361,7 @@ class ModelResizer:
         demand = self._sizer.demand.get(residency.name)
         if demand is not None:
             demand.forget_waits()
-            demand.outgrown_tokens = 0
+            demand.outgrown_tokens = demand.peer_tokens = 0
         if residency.has_paged_cache and (residency.is_restart or residency.load_cause is not None):
             for name in (residency.name, residency.model):
                 self._sizer.demand[name].sized_tokens = _tokens_of(residency)

@@ -65,14 +65,19 @@ class ModelSizer:
         return choice._replace(is_for_agents=claim.need.spare > 0)
 
     def _with_usual_size(self, name: str, claim: Claim, view: MemoryView, now: float) -> CacheNeed:
-        """Return the need of a server that is slow to grow. It takes what its recent requests have needed, and is offered its last size."""
-        demand = self._demand_of(name)
-        if demand is None:
-            return claim.need
-        need = claim.need.merged(CacheNeed(ample=demand.sized_tokens))
-        recent_tokens = min(self.recent_tokens(name, now), demand.sized_tokens)
-        can_have = view.reclaimable.has_space_for(claim.options.sizes.covering(recent_tokens).holding)
-        return need.merged(CacheNeed(required=recent_tokens)) if can_have else need
+        """Return the need of a server that is slow to grow, and is therefore offered its last size.
+
+        It takes what its recent requests have needed. A further replica takes as much as one that has grown, or it would be of little use.
+        """
+        demand, sizes = self._demand_of(name) or RecentDemand(), claim.options.sizes
+        siblings = [each.option.tokens for each in self._table.siblings(name) if each.option is not None]
+        sibling_tokens = max([demand.peer_tokens, *siblings])
+        tokens = min(self.recent_tokens(name, now), demand.sized_tokens)
+        if sibling_tokens >= 2 * sizes.least:
+            tokens = max(tokens, sibling_tokens)
+        need = claim.need.merged(CacheNeed(ample=max(tokens, demand.sized_tokens)))
+        can_have = view.reclaimable.has_space_for(sizes.covering(tokens).holding)
+        return need.merged(CacheNeed(required=tokens)) if can_have else need
 
     def _could_return(self, displaced: tuple[str, ...], option: RunOption, view: MemoryView) -> bool:
         """Return whether other workers' models that gave way to a load could come back beside it, with smaller caches.

@@ -1,0 +1,215 @@
+"""vLLM and SGLang entries without a `size`. The servers and the GPUs are stand-ins."""
+
+import asyncio
+import json
+from itertools import pairwise
+
+import pytest
+from gpu_worker import gpu_worker, holders
+from hub_folders import GB, unsized
+from server_worker import complete, eventually, ready
+from stand_in_gpus import StandInGpus
+
+from roost.cluster.errors import InvalidField, ModelLoadFailed
+from roost.cluster.models.tiers import StorageTier
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def cards(tmp_path, monkeypatch):
+    def install(count=1, size_gb=80):
+        return StandInGpus(tmp_path / "gpus", [size_gb * GB] * count, llama_cpp=False).install(monkeypatch)
+
+    return install
+
+
+def worker(folder, catalogue, **settings):
+    return gpu_worker(folder, catalogue, **{"host_memory": "20GB", "vllm_spare": False, **settings})
+
+
+def many(folder, names="abcde", **changes):
+    return "".join(unsized(name, folder, **changes) for name in names)
+
+
+async def ask(running, model, words=1, word="word"):
+    seen = json.loads(await complete(running, model, f"{word} " * words))
+    return seen | {"flags": dict(pairwise(seen["argv"]))}
+
+
+def fraction(seen):
+    return float(seen["flags"]["--gpu-memory-utilization"])
+
+
+def listed(running, model):
+    return next(each for each in running.runtime.core.catalogue_models() if each.name == model)
+
+
+async def test_models_take_whole_cards_while_there_are_enough(tmp_path, cards):
+    cards(2)
+    async with worker(tmp_path, many(tmp_path, "ab")) as running:
+        assert [fraction(await ask(running, name)) for name in "ab"] == [0.9, 0.9]
+
+
+@pytest.mark.parametrize("kind", ["vllm", "sglang"])
+async def test_models_share_a_card_when_they_must(tmp_path, cards, kind):
+    gpus = cards()
+    async with worker(tmp_path, many(tmp_path, kind=kind, takes_gb=16.2)) as running:
+        pids = [(await ask(running, name))["pid"] for name in "abcabc"]
+        assert (ready(running), len(set(pids))) == ({"a", "b", "c"}, 3)
+        assert listed(running, "a").context_tokens == listed(running, "e").context_tokens == 131_072
+    assert not gpus.failures()
+
+
+async def test_a_small_catalogue_shares_out_the_whole_card(tmp_path, cards):
+    cards()
+    async with worker(tmp_path, many(tmp_path, "ab")) as running:
+        assert min([(await ask(running, name))["cache_tokens"] for name in "ab"]) > 131_072
+        assert ready(running) == {"a", "b"}
+
+
+@pytest.mark.parametrize("word", ["word", "a"], ids=["estimated", "rejected first"])
+async def test_a_long_prompt_makes_a_server_grow_and_its_size_outlasts_the_worker(tmp_path, cards, word):
+    gpus = cards()
+    catalogue = many(tmp_path, "bcde") + unsized("a", tmp_path, takes_gb=20)
+    async with worker(tmp_path, catalogue) as running:
+        small, *_ = [await ask(running, name) for name in "abc"]
+        large = await ask(running, "a", small["cache_tokens"] + 1, word)
+        assert large["cache_tokens"] > 3 * small["cache_tokens"]
+        assert (await ask(running, "a", 100_000))["pid"] == large["pid"]
+        await eventually(lambda: any(json.loads(each.read_text())["cache_tokens"] for each in tmp_path.glob("files/measured/sizes/*.json")))
+    async with worker(tmp_path, catalogue) as running:
+        assert (await ask(running, "a"))["cache_tokens"] >= large["cache_tokens"]
+    assert not gpus.failures()
+
+
+async def test_a_prompt_beyond_the_models_context_restarts_nothing_and_names_that_context(tmp_path, cards):
+    cards()
+    async with worker(tmp_path, many(tmp_path)) as running:
+        first = await ask(running, "a")
+        with pytest.raises(InvalidField, match="131072"):
+            await ask(running, "a", 500_000)
+        assert (await ask(running, "a"))["pid"] == first["pid"]
+
+
+async def test_the_larger_replica_starts_while_the_old_one_serves(tmp_path, cards):
+    gpus = cards(2)
+    gate = tmp_path / "gate"
+    gate.touch()
+    async with worker(tmp_path, many(tmp_path, "bcdefgh") + unsized("a", tmp_path, f"gate={gate}")) as running:
+        old = await ask(running, "a")
+        gate.unlink()
+        long = asyncio.create_task(ask(running, "a", 60_000))
+        await eventually(lambda: all(holders(gpus)))
+        assert (await ask(running, "a"))["pid"] == old["pid"]
+        gate.touch()
+        new = await long
+        await eventually(lambda: set.union(*holders(gpus)) == {new["pid"]})
+        assert (await ask(running, "a"))["pid"] == new["pid"]
+
+
+@pytest.mark.parametrize("takes_gb", [22, 35], ids=["starts with little cache", "cannot start"])
+async def test_an_estimate_that_is_far_too_small_costs_only_time(tmp_path, cards, takes_gb):
+    gpus = cards()
+    async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, takes_gb=takes_gb)) as running:
+        await ask(running, "b")
+        await ask(running, "a")
+        await eventually(lambda: running.runtime.preparation.recipes["a"].facts.findings.extra_bytes)
+        await running.runtime.unload("a")
+        learned = await ask(running, "a")
+        await ask(running, "b")
+        assert learned["cache_tokens"] >= 32_000
+        assert ready(running) == {"a", "b"}
+    assert not gpus.failures()
+
+
+async def test_a_model_that_fits_nowhere_fails_after_one_try_on_the_whole_card(tmp_path, cards):
+    cards()
+    async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, takes_gb=90)) as running:
+        with pytest.raises(ModelLoadFailed, match="No available memory"):
+            await ask(running, "a")
+        assert await ask(running, "b")
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"model_type": "unheard_of"}, {"more": 'size = "72GB"'}, {"more": "limits.context_tokens = 500000", "max_position_embeddings": 10**6}],
+)
+async def test_an_unknown_architecture_and_the_users_settings_get_what_they_always_did(tmp_path, cards, changes):
+    cards()
+    async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, **changes)) as running:
+        assert fraction(await ask(running, "a")) == 0.9
+
+
+async def test_an_idle_large_server_shrinks_for_a_newcomer(tmp_path, cards, monkeypatch):
+    cards()
+    monkeypatch.setattr("roost.worker.core.memory.demand.MIN_LATEST_S", 0.0)
+    monkeypatch.setattr("roost.worker.core.memory.demand.LATEST_RESTARTS", 0)
+    async with worker(tmp_path, many(tmp_path)) as running:
+        assert fraction(await ask(running, "a", 60_000)) == 0.9
+        core = running.runtime.core
+        await eventually(lambda: core.sizer.without_surplus(core.cache.get("a"), asyncio.get_running_loop().time()))
+        await ask(running, "b")
+        await eventually(lambda: ready(running) == {"a", "b"})
+
+
+@pytest.mark.parametrize(
+    ("args", "more", "weights_gb", "gpus", "tensor_size"),
+    [
+        (["--tensor-parallel-size", "4"], "", 16, 4, "4"),
+        (["--data-parallel-size=2"], "", 16, 2, "1"),
+        (["-dp", "2"], "", 100, 4, "2"),
+        (["--data-parallel-size", "4"], "gpus = 4", 16, 4, "1"),
+        (["-pp", "2"], "", 100, 2, "1"),
+        ([], "", 100, 2, "2"),
+    ],
+)
+async def test_the_gpus_follow_the_parallel_flags_or_the_weights(tmp_path, cards, args, more, weights_gb, gpus, tensor_size):
+    cards(4)
+    async with worker(tmp_path, unsized("a", tmp_path, *args, weights_gb=weights_gb, more=more)) as running:
+        seen = await ask(running, "a")
+        assert len(seen["env"]["CUDA_VISIBLE_DEVICES"].split(",")) == gpus
+        assert seen["flags"]["--tensor-parallel-size"] == tensor_size
+
+
+async def test_a_hybrid_models_batch_is_lowered_unless_the_user_has_set_it(tmp_path, cards):
+    cards(2)
+    catalogue = unsized("a", tmp_path, "mamba_blocks=9") + unsized("b", tmp_path, "mamba_blocks=9", "--max-num-seqs", "32")
+    async with worker(tmp_path, catalogue) as running:
+        assert (await ask(running, "a"))["flags"]["--max-num-seqs"] == "9"
+        assert running.reporter.state().models["a"].max_parallel == 9
+        with pytest.raises(ModelLoadFailed):
+            await ask(running, "b")
+
+
+@pytest.mark.parametrize("lacking", ["", "--tool-call-parser", "--scheduling-policy"])
+async def test_tools_and_priorities_are_on_unless_the_server_rejects_them(tmp_path, cards, lacking):
+    cards()
+    async with worker(tmp_path, unsized("a", tmp_path, f"unknown_flag={lacking}", model_type="gpt_oss")) as running:
+        flags = (await ask(running, "a"))["flags"]
+        expected = {"--tool-call-parser": "openai", "--scheduling-policy": "priority"} | {lacking: None}
+        assert {flag: flags.get(flag) for flag in expected} == expected
+        assert listed(running, "a").lacks_tools == (lacking == "--tool-call-parser")
+
+
+def asleep(running):
+    return {name for name, stored in running.reporter.state().stored.items() if stored.tier is StorageTier.ASLEEP}
+
+
+async def test_sleep_needs_ram_only_for_the_weights_and_a_server_wakes_with_its_size(tmp_path, cards):
+    gpus = cards(size_gb=24)
+    catalogue = many(tmp_path, "abc", weights_gb=6, more="options.sleep = true")
+    async with worker(tmp_path, catalogue, host_memory="19GB") as running:
+        seen = [await ask(running, name) for name in "abab"]
+        assert seen[:2] == seen[2:]
+        assert asleep(running) == {"a"}
+    assert not gpus.failures()
+
+
+async def test_a_model_that_cannot_sleep_says_why(tmp_path, cards, capsys):
+    cards(size_gb=24)
+    async with worker(tmp_path, many(tmp_path, "abc", weights_gb=6, more="options.sleep = true"), host_memory="4GB") as running:
+        for name in "ab":
+            await ask(running, name)
+        assert not asleep(running)
+    assert "--host-memory" in "".join(capsys.readouterr())
