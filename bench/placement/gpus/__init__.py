@@ -1,1 +1,1 @@
-"""The traffic and the rival of `bench_gpus.py`."""
+"""The traffic and the rivals of `bench_gpus.py` and `bench_fewest.py`."""

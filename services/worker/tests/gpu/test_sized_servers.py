@@ -164,7 +164,7 @@ async def test_an_idle_large_server_shrinks_for_a_newcomer(tmp_path, cards, monk
         ([], "", 100, 2, "2"),
     ],
 )
-async def test_the_gpus_follow_the_parallel_flags_or_the_weights(tmp_path, cards, args, more, weights_gb, gpus, tensor_size):
+async def test_the_gpus_follow_the_parallel_flags_or_the_weights(tmp_path, cards, args, more, weights_gb, gpus, tensor_size):  # noqa: PLR0917
     cards(4)
     async with worker(tmp_path, unsized("a", tmp_path, *args, weights_gb=weights_gb, more=more)) as running:
         seen = await ask(running, "a")

@@ -68,7 +68,8 @@ def server_options(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelOpt
         return RunOption(size.cache_tokens, holding, entry.max_parallel, is_paged=True, is_whole=not size.size_bytes)
 
     most = sizing.most_tokens
-    return ModelOptions(CacheSizes(sizing.least_tokens, most, option_for), most, most)
+    start_tokens = min(most, entry.max_parallel * sizing.common.reachable_tokens)  # its requests could not fill more
+    return ModelOptions(CacheSizes(sizing.least_tokens, most, option_for), most, start_tokens)
 
 
 def _sizes(least: ModelRecipe, file: GgufFile, machine: Machine) -> CacheSizes:
