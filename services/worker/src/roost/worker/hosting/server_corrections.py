@@ -54,7 +54,8 @@ class ServerCorrections:
         if cache_tokens:  # a request beyond the model's own context gains nothing from a larger cache
             residency.stated_tokens = cache_tokens
         before = self._recipes[residency.model].facts.findings
-        findings = after_start(before, StatedStart(started.sizing, size.size_bytes, cache_tokens, context_tokens))
+        start = StatedStart(started.sizing, size.size_bytes, cache_tokens, context_tokens, started.entry.preset == "vllm")
+        findings = after_start(before, start)
         if findings.extra_bytes != before.extra_bytes:
             figures = {"expected_tokens": size.cache_tokens, "stated_tokens": cache_tokens, "extra_bytes": findings.extra_bytes}
             log.info("size_estimate_corrected", **log_fields(residency.name), **figures)

@@ -36,6 +36,7 @@ class StatedStart(NamedTuple):
     size_bytes: int
     cache_tokens: int
     context_tokens: int
+    counts_whole_requests: bool = False  # vLLM's figure does
 
 
 def after_failure(findings: ServerFindings, started: ModelSpec, output: str) -> tuple[ServerFindings, str]:
@@ -58,7 +59,7 @@ def after_failure(findings: ServerFindings, started: ModelSpec, output: str) -> 
 
 def after_start(findings: ServerFindings, start: StatedStart) -> ServerFindings:
     """Add what a server has stated after its start."""
-    sizing, size_bytes, cache_tokens, context_tokens = start
+    sizing, size_bytes, cache_tokens, context_tokens, counts_whole_requests = start
     is_limited_by_memory = cache_tokens < WHOLE_CONTEXT * context_tokens
     if context_tokens and not is_limited_by_memory:
         findings = replace(findings, context_limit=context_tokens)
@@ -67,6 +68,8 @@ def after_start(findings: ServerFindings, start: StatedStart) -> ServerFindings:
     if not cache_tokens:
         return findings
 
+    if counts_whole_requests and context_tokens:
+        cache_tokens = sizing.cache.tokens_meant_by(cache_tokens, context_tokens)
     expected_tokens = sizing.tokens_in(size_bytes or sizing.whole_bytes)
     missing_bytes = (expected_tokens - cache_tokens) * sizing.token_bytes
     if findings.needs_whole and not size_bytes:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.auto_size import REASONING_TOKENS, RESPONSE_TOKENS, AutoSize
@@ -23,11 +23,14 @@ from roost.worker.gpu.devices import MAX_FRACTION
 from roost.worker.recipes.facts import Facts, Machine
 
 BUFFER_BYTES: Final = 2_200_000_000  # on each GPU: activations and CUDA graphs
+PARALLEL_BYTES: Final = 2_000_000_000  # on each of several GPUs: NCCL's buffers
 VISION_BYTES: Final = 2_000_000_000  # the activations of an encoder for pictures
 WEIGHTS_FACTOR: Final = 1.02  # padding, and the scales of quantized weights
+MXFP4_FACTOR: Final = 1.1  # its kernels pad more
 ADAPTERS_SHARE: Final = 0.15  # of the weights, for the LoRA adapters of one batch
 CPU_PROCESS_BYTES: Final = 1_300_000_000  # of the process that holds the model, before its weights
-CHUNK_TOKENS: Final = 8192  # that a sliding window holds beyond its length, for a prefill's step
+# The tokens that a sliding window holds beyond its length, for two steps of a prefill, on GPUs of at least so many bytes.
+CHUNK_TOKENS: Final = ((150_000_000_000, 32_768), (65_000_000_000, 16_384), (0, 4096))
 USUAL_REQUESTS: Final = 16  # that a hybrid model has recurrent states for
 PROMPT_TOKENS: Final = 16_384  # that the least cache holds beside a response
 RAM_LEAST_TOKENS: Final = 4096  # RAM is scarce, and a CPU is too slow for most longer requests
@@ -47,18 +50,40 @@ _CONTEXT: Final = re.compile(r" --(?:max[-_]model[-_]len|context-length)[ =](?!-
 _PLAIN_LENGTH: Final = re.compile(r"([0-9]{1,8})([kK]?)")
 
 
+class CacheBytes(NamedTuple):
+    """The bytes of a KV cache: for each token, for each of the `window_tokens` in a sliding window, and for each request's state."""
+
+    token: int
+    window_token: int
+    window_tokens: int
+    state: int
+
+    @property
+    def fixed(self) -> int:
+        return self.window_token * self.window_tokens + self.state * USUAL_REQUESTS
+
+    def tokens_meant_by(self, stated_tokens: int, context_tokens: int) -> int:
+        """Return the tokens beyond the fixed part that vLLM's figure stands for. It counts whole requests, each with a window and a state."""
+        request_bytes = context_tokens * self.token + min(context_tokens, self.window_tokens) * self.window_token + self.state
+        return (stated_tokens * request_bytes // context_tokens - self.fixed) // self.token
+
+
 @dataclass(frozen=True, slots=True)
 class ServerSizing:
     """One server's sizes on one worker, from `least_tokens` of KV cache up to the `most_tokens` that `whole_bytes` hold."""
 
     fixed_bytes: int
     extra_bytes: int  # the part of that which was learned
-    token_bytes: int
+    cache: CacheBytes
     usable_share: float
     whole_bytes: int
     usual_tokens: int
     needs_whole: bool
     common: AutoSize  # all but the size itself
+
+    @property
+    def token_bytes(self) -> int:
+        return self.cache.token
 
     @property
     def least_tokens(self) -> int:
@@ -107,25 +132,25 @@ def sizing_for(whole: ModelSpec, entry: ModelSpec, facts: Facts, machine: Machin
     whole_bytes = _whole_bytes(whole, gpus, machine)
     if not whole_bytes:
         return None
-    buffer_bytes = max(gpus, machine.has_unified_memory) * (BUFFER_BYTES + (VISION_BYTES if model.has_vision else 0))
-    token_bytes, cache_bytes = _cache_bytes(entry, model.shape, gpus)
-    weights_bytes = round(weights_of(entry, model) * (WEIGHTS_FACTOR + (ADAPTERS_SHARE if entry.has_adapters else 0.0)))
+    each_gpu_bytes = BUFFER_BYTES + (VISION_BYTES if model.has_vision else 0) + (PARALLEL_BYTES if gpus > 1 else 0)
+    buffer_bytes = max(gpus, machine.has_unified_memory) * each_gpu_bytes
+    cache = _cache_bytes(entry, model.shape, gpus, whole_bytes // gpus if gpus else 0)
+    factor = (MXFP4_FACTOR if model.is_mxfp4 else WEIGHTS_FACTOR) + (ADAPTERS_SHARE if entry.has_adapters else 0.0)
+    weights_bytes = round(weights_of(entry, model) * factor)
     process_bytes = 0 if gpus else OTHER_PROCESSES_BYTES + CPU_PROCESS_BYTES
-    fixed_bytes = weights_bytes + buffer_bytes + cache_bytes + process_bytes + findings.extra_bytes
+    fixed_bytes = weights_bytes + buffer_bytes + cache.fixed + process_bytes + findings.extra_bytes
 
     context_limit = findings.context_limit or model.shape.context_tokens
     response_tokens = REASONING_TOKENS if model.parsers.reasoning else RESPONSE_TOKENS
     usual_tokens = PROMPT_TOKENS + min(response_tokens, context_limit) if buffer_bytes else RAM_LEAST_TOKENS
     usual_tokens = max(usual_tokens, stated_tokens)
     usable_share = 1.0 if gpus else 1.0 - GROWTH_SHARE
-    most_tokens = int((usable_share * whole_bytes - fixed_bytes) // token_bytes)
+    most_tokens = int((usable_share * whole_bytes - fixed_bytes) // cache.token)
     if most_tokens <= usual_tokens:
         return None
     reachable_tokens = stated_tokens or min(context_limit, findings.whole_context or most_tokens)
     common = AutoSize(0, 0, buffer_bytes, gpus, 0 if stated_tokens else context_limit, reachable_tokens, response_tokens)
-    return ServerSizing(
-        fixed_bytes, findings.extra_bytes, token_bytes, usable_share, whole_bytes, usual_tokens, findings.needs_whole, common
-    )
+    return ServerSizing(fixed_bytes, findings.extra_bytes, cache, usable_share, whole_bytes, usual_tokens, findings.needs_whole, common)
 
 
 def _has_own_memory(entry: ModelSpec) -> bool:
@@ -151,15 +176,16 @@ def _whole_bytes(whole: ModelSpec, gpus: int, machine: Machine) -> int:
     return machine.open_bytes if not gpus and (is_unified or reserves_ram(whole)) else 0
 
 
-def _cache_bytes(entry: ModelSpec, shape: CacheShape, gpus: int) -> tuple[int, int]:
-    """Return the bytes of the KV cache for each token, and those that do not depend on its length."""
+def _cache_bytes(entry: ModelSpec, shape: CacheShape, gpus: int, card_bytes: int) -> CacheBytes:
     words = _words_of(entry)
     value_bytes = 4 if _FLOAT32.search(words) else 2
     if _SMALL_KV.search(words):
         value_bytes = 1
     value_bytes *= max(1, gpus // shape.kv_heads)
-    window_bytes = shape.window_values * value_bytes * (shape.window_tokens + CHUNK_TOKENS)
-    return shape.token_values * value_bytes, window_bytes + shape.state_bytes * USUAL_REQUESTS
+    chunk_tokens = next(tokens for least_bytes, tokens in CHUNK_TOKENS if card_bytes >= least_bytes)
+    return CacheBytes(
+        shape.token_values * value_bytes, shape.window_values * value_bytes, shape.window_tokens + chunk_tokens, shape.state_bytes
+    )
 
 
 def _words_of(entry: ModelSpec) -> str:

@@ -37,6 +37,7 @@ class HubModel:
     is_float32: bool = False
     is_quantized: bool = False
     has_vision: bool = False
+    is_mxfp4: bool = False
 
 
 def hub_model_of(server: str, source: str, files: Mapping[str, bytes], weights_bytes: int) -> HubModel | None:
@@ -57,6 +58,7 @@ def hub_model_of(server: str, source: str, files: Mapping[str, bytes], weights_b
         is_float32=(config.get("dtype") or config.get("torch_dtype")) == "float32",
         is_quantized="quantization_config" in config,
         has_vision="vision_config" in config,
+        is_mxfp4=table(config.get("quantization_config")).get("quant_method") == "mxfp4",
     )
 
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 TOOL_FLAG: Final = "--tool-call-parser"
 REASONING_FLAG: Final = "--reasoning-parser"
-_NAMED_AS_PLAIN: Final = re.compile(r"instruct|coder|base|qwen[12]", re.IGNORECASE)
+_JSON_CALLS: Final = '"parameters": dictionary'  # how Llama's templates ask for a call in JSON
 
 
 class Parsers(NamedTuple):
@@ -22,14 +22,17 @@ class Parsers(NamedTuple):
 
 
 class Family(NamedTuple):
-    """The models of these `types` whose chat template has the `marker`. Without a template, their name must match `name` instead."""
+    """The models of these `types` whose chat template has the `marker`. Without a template, their name must match `name` instead.
+
+    They get the reasoning parser if their template begins a response with reasoning, or their name matches `thinkers`.
+    """
 
     types: str
     marker: str
     name: str
     vllm: Parsers
     sglang: Parsers
-    always_thinks: bool = False
+    thinkers: str = "(?!)"
 
 
 _QWEN3: Final = "qwen3 qwen3_moe qwen3_next qwen3_vl qwen3_vl_moe"
@@ -39,25 +42,30 @@ _GEMMA: Final = Parsers("gemma4", "gemma4")
 _GLM47: Final = Parsers("glm47", "glm45")
 _KIMI: Final = Parsers("kimi_k2", "kimi_k2")
 FAMILIES: Final = (  # the first match counts
-    Family("gpt_oss", "", "", Parsers("openai"), Parsers("gpt-oss", "gpt-oss"), always_thinks=True),
-    Family("deepseek_v4", "", "", Parsers("deepseek_v4", "deepseek_v4"), Parsers("deepseekv4", "deepseek-v4"), always_thinks=True),
-    Family("deepseek_v32", "", "", Parsers("deepseek_v32", "deepseek_v3"), Parsers("deepseekv32", "deepseek-v3"), always_thinks=True),
+    Family("gpt_oss", "", "", Parsers("openai"), Parsers("gpt-oss", "gpt-oss"), thinkers=""),
+    Family("deepseek_v4", "", "", Parsers("deepseek_v4", "deepseek_v4"), Parsers("deepseekv4", "deepseek-v4"), thinkers=""),
+    Family("deepseek_v32", "", "", Parsers("deepseek_v32", "deepseek_v3"), Parsers("deepseekv32", "deepseek-v3"), thinkers=""),
     # The templates of these do not render the tools.
-    Family("deepseek_v3", "if thinking", r"v3\.1", Parsers("", "deepseek_v3"), Parsers("", "deepseek-v3"), always_thinks=True),
-    Family("deepseek_v3 llama qwen2 qwen3", "tool▁calls▁begin", "-r1", Parsers("", "deepseek_r1"), Parsers("", "deepseek-r1")),
+    Family("deepseek_v3", "thinking is defined", r"v3\.1", Parsers("", "deepseek_v3"), Parsers("", "deepseek-v3"), thinkers=""),
+    Family("deepseek_v3 llama qwen2 qwen3", "tool▁calls▁begin", "-r1", Parsers("", "deepseek_r1"), Parsers("", "deepseek-r1"), "-r1"),
     Family("qwen3_5 qwen3_5_moe", "<function=", "", _QWEN_XML, _QWEN_XML),
     Family(_QWEN3, "<function=", "coder", _QWEN_XML, _QWEN_XML),
-    Family(_QWEN3, "<tool_call>", "", Parsers("hermes", "qwen3"), Parsers("qwen", "qwen3")),
+    Family(_QWEN3, "<tool_call>", "", Parsers("hermes", "qwen3"), Parsers("qwen", "qwen3"), thinkers="thinking"),
+    Family("nemotron_h", "<function=", "nemotron-3", Parsers("qwen3_coder", "nemotron_v3"), Parsers("qwen3_coder")),
     Family("qwen2", "<tool_call>", "", Parsers("hermes", "deepseek_r1"), Parsers("qwen", "deepseek-r1")),
-    Family("llama", "ipython", r"llama-?3\.[1-3].*instruct", Parsers("llama3_json"), Parsers("llama3")),
+    Family("llama mistral", "<tool_call>", "hermes-[23]", Parsers("hermes"), Parsers("qwen")),
+    Family("llama", _JSON_CALLS, r"llama-?3\.[1-3].*instruct", Parsers("llama3_json"), Parsers("llama3")),
+    Family("llama4", _JSON_CALLS, "(?!)", Parsers(), Parsers()),  # no parser reads what this template asks for
     Family("llama4", "ipython", "instruct", Parsers("llama4_pythonic"), Parsers("pythonic")),
+    Family(_MISTRAL, "[THINK]", "reasoning", Parsers("mistral", "mistral"), Parsers("mistral"), thinkers=""),
     Family(_MISTRAL, "[TOOL_CALLS]", r"^(?!.*(base|v0\.[12]))", Parsers("mistral"), Parsers("mistral")),
-    Family("gemma4", "tool_call", "", _GEMMA, _GEMMA),
+    Family("gemma4 gemma4_unified", "tool_call", "", _GEMMA, _GEMMA),
     Family("glm4_moe_lite glm_moe_dsa", "<arg_key>", "", _GLM47, _GLM47),
     Family("glm4_moe", "{function-name}<arg_key>", r"4\.7", _GLM47, _GLM47),
     Family("glm4_moe glm4v_moe", "<arg_key>", "", Parsers("glm45", "glm45"), Parsers("glm", "glm45")),
-    Family("kimi_k2 kimi_k25", "tool_calls_section", "", _KIMI, _KIMI),
+    Family("kimi_k2 kimi_k25", "tool_calls_section", "", _KIMI, _KIMI, thinkers="thinking"),
     Family("minimax_m2", "minimax:tool_call", "", Parsers("minimax_m2", "minimax_m2"), Parsers("minimax-m2", "minimax")),
+    Family("seed_oss", "<seed:tool_call>", "instruct", Parsers("seed_oss"), Parsers()),
     Family("lfm2 lfm2_moe", "tool", "", Parsers("lfm2"), Parsers("lfm2")),
 )
 
@@ -68,16 +76,15 @@ def parsers_for(server: str, model_type: str, template: str, name: str) -> Parse
         is_format = family.marker in template if template else re.search(family.name, name, re.IGNORECASE) is not None
         if is_format and model_type in family.types.split():
             parsers = family.vllm if server == "vllm" else family.sglang
-            return parsers if family.always_thinks or _thinks(template, name) else Parsers(parsers.tools)
+            thinks = _begins_with_reasoning(template) or re.search(family.thinkers, name, re.IGNORECASE)
+            return parsers if thinks else Parsers(parsers.tools)
     return Parsers()
 
 
-def _thinks(template: str, name: str) -> bool:
-    """Return whether a model's responses can begin with reasoning. For any other, a parser could take the whole response for that."""
-    if "thinking" in name.lower():
-        return True
-    if not template:
-        return not _NAMED_AS_PLAIN.search(name) or "-r1" in name.lower()
+def _begins_with_reasoning(template: str) -> bool:
+    """Return whether a template asks for reasoning by default. For any other, a parser could take the whole response for that."""
+    if "enable_thinking is defined and enable_thinking is true" in template:  # only on request
+        return False
     _, _, generation_prompt = template.rpartition("add_generation_prompt")
     return "enable_thinking" in template or "<think>" in generation_prompt
 

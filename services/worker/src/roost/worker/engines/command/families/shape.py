@@ -56,7 +56,7 @@ def text_config_of(config: Table) -> Table:
 def cache_shape_of(config: Table) -> CacheShape | None:
     """Return the shape of a model's KV cache, or None for an unknown architecture."""
     text = text_config_of(config)
-    layers = count_of(text, "num_hidden_layers", "n_layer")
+    layers = count_of(text, "num_hidden_layers", "n_layer") or len(_listed(text, "layers_block_type"))
     heads = count_of(text, "num_attention_heads", "n_head")
     is_known = str(text.get("model_type")).removesuffix("_text") in _KNOWN_TYPES.split()
     if not (is_known and heads and 0 < layers <= MAX_LAYERS and context_of(text)):
@@ -67,20 +67,26 @@ def cache_shape_of(config: Table) -> CacheShape | None:
     if rank := count_of(text, "kv_lora_rank"):  # latent attention
         kv_heads = 1
         layer_values = rank + count_of(text, "qk_rope_head_dim")
+    full_values = 2 * count_of(text, "num_global_key_value_heads") * count_of(text, "global_head_dim") or layer_values  # Gemma 4
     full, sliding, recurrent = _layer_counts(text, layers)
     if not (full and layer_values):
         return None
     window_tokens = count_of(text, "sliding_window", "attention_chunk_size")
     state_bytes = recurrent * _state_values(text) * STATE_BYTES
-    return CacheShape(full * layer_values, sliding * layer_values, window_tokens, state_bytes, kv_heads, context_of(text))
+    return CacheShape(full * full_values, sliding * layer_values, window_tokens, state_bytes, kv_heads, context_of(text))
 
 
 def _layer_counts(text: Table, layers: int) -> tuple[int, int, int]:
     """Count the layers with full attention, with a sliding window, and with a recurrent state."""
-    if isinstance(kinds := text.get("layer_types"), list):
+    if kinds := _listed(text, "layer_types"):
         full = kinds.count("full_attention")
         sliding = kinds.count("sliding_attention") + kinds.count("chunked_attention")
         return full, sliding, len(kinds) - full - sliding
+    if kinds := _listed(text, "layers_block_type"):
+        return kinds.count("attention"), 0, kinds.count("mamba")
+    if count_of(text, "attention_chunk_size"):  # Llama 4, whose layers without RoPE attend to everything
+        full = _listed(text, "no_rope_layers").count(0) or layers // 4
+        return full, max(0, layers - full), 0
     if isinstance(pattern := text.get("hybrid_override_pattern"), str):
         return pattern.count("*"), 0, pattern.count("M")
     if interval := count_of(text, "full_attention_interval"):
@@ -88,6 +94,11 @@ def _layer_counts(text: Table, layers: int) -> tuple[int, int, int]:
     if interval := count_of(text, "sliding_window_pattern"):
         return layers // interval, layers - layers // interval, 0
     return layers, 0, 0
+
+
+def _listed(text: Table, key: str) -> list[object]:
+    found = text.get(key)
+    return found if isinstance(found, list) else []
 
 
 def _state_values(text: Table) -> int:
