@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import tomllib
 from pathlib import Path
 
 import pytest
 from client_peers import Roost
+from hub_folders import write_folder
 from tiny_gguf import write_tiny_gguf
 
 from roost.cli.catalogue_text import build_entry, with_models, without_model
@@ -77,6 +79,21 @@ async def test_an_entry_that_cannot_load_its_file_is_added_with_a_warning(tmp_pa
     added = await roost("models", "add", "mine", "--source", source, "--set", setting, "--models", str(tmp_path / "models.toml"))
     assert added.code == 0
     assert (setting.partition("=")[0] in added.err) if "parallel" not in setting else not added.err
+
+
+@pytest.mark.parametrize(
+    ("template", "args", "expected"),
+    [
+        ("<tool_call> enable_thinking", (), ["--reasoning-parser", "qwen3"]),
+        ("<tool_call> enable_thinking", ("--", "--reasoning-parser=mine"), ["--reasoning-parser=mine"]),
+        ("<tool_call>", (), None),
+    ],
+)
+async def test_a_new_entry_of_a_reasoning_model_gets_its_parser(tmp_path, roost, template, args, expected):
+    source, file = write_folder(tmp_path / "m", 1, template, model_type="qwen3"), tmp_path / "models.toml"
+    added = await roost("models", "add", "m", "--preset", "vllm", "--source", f"path:{source}", "--models", str(file), *args)
+    assert tomllib.loads(file.read_text())["models"]["m"].get("args") == expected
+    assert ("--reasoning-parser qwen3" in added.err) == bool(expected and not args)
 
 
 async def test_models_are_added_and_removed_through_a_symlink(tmp_path: Path, roost: Roost) -> None:

@@ -63,7 +63,7 @@ class CacheBytes(NamedTuple):
         return self.window_token * self.window_tokens + self.state * USUAL_REQUESTS
 
     def tokens_meant_by(self, stated_tokens: int, context_tokens: int) -> int:
-        """Return the tokens beyond the fixed part that vLLM's figure stands for. It counts whole requests, each with a window and a state."""
+        """Convert vLLM's figure, which counts whole requests with a window and a state each, to the tokens beyond the fixed part."""
         request_bytes = context_tokens * self.token + min(context_tokens, self.window_tokens) * self.window_token + self.state
         return (stated_tokens * request_bytes // context_tokens - self.fixed) // self.token
 

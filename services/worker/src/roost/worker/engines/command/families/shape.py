@@ -78,12 +78,10 @@ def cache_shape_of(config: Table) -> CacheShape | None:
 
 def _layer_counts(text: Table, layers: int) -> tuple[int, int, int]:
     """Count the layers with full attention, with a sliding window, and with a recurrent state."""
-    if kinds := _listed(text, "layer_types"):
-        full = kinds.count("full_attention")
+    if kinds := _listed(text, "layer_types") or _listed(text, "layers_block_type"):
+        full = kinds.count("full_attention") + kinds.count("attention")
         sliding = kinds.count("sliding_attention") + kinds.count("chunked_attention")
-        return full, sliding, len(kinds) - full - sliding
-    if kinds := _listed(text, "layers_block_type"):
-        return kinds.count("attention"), 0, kinds.count("mamba")
+        return full, sliding, len(kinds) - full - sliding - kinds.count("moe") - kinds.count("mlp")
     if count_of(text, "attention_chunk_size"):  # Llama 4, whose layers without RoPE attend to everything
         full = _listed(text, "no_rope_layers").count(0) or layers // 4
         return full, max(0, layers - full), 0
