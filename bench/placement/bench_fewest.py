@@ -3,9 +3,9 @@
     python bench/placement/bench_fewest.py TRACES --seed 1 --seeds 3 --jobs 2 --keep runs.jsonl --plot gpus.png
     python bench/placement/bench_fewest.py TRACES --agents --seed 1 --seeds 4
 
-See `bench_gpus.py` for TRACES and for what a good request is. Each system gets the fewest GPUs for 95% and for 99% of such requests.
-Where bursts keep LRU below that on any number, the objective is 2 points below its best. `--agents` instead runs the traced agents
-without a `size` beside 20 quiet models, against whole GPUs for their model.
+See `bench_gpus.py` for TRACES and for what a good request is. Each system gets the fewest GPUs for 95% of such requests, and on the
+first seed for 99%. Where bursts keep LRU below 95% on any number, the objective is 2 points below its best. `--agents` instead runs
+the traced agents without a `size` beside 20 quiet models, against whole GPUs for their model.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class Runs:
         return high
 
 
-def compare(folder: Path, keep: Path | None, case: tuple[str, int]) -> dict[str, Fewest]:
+def compare(folder: Path, keep: Path | None, first_seed: int, case: tuple[str, int]) -> dict[str, Fewest]:
     """Find each system's GPUs for one seed of one traffic."""
     runs = Runs(folder, *case, keep)
     best = runs.score(LRU, MAX_GPUS).good
@@ -100,7 +100,7 @@ def compare(folder: Path, keep: Path | None, case: tuple[str, int]) -> dict[str,
     results = {}
     for system in SYSTEMS:
         gpus = runs.fewest(system, percent, guess)
-        is_reachable = runs.score(system, len(runs.traffic.models) + 12).good >= STRICT_PERCENT
+        is_reachable = case[1] == first_seed and runs.score(system, len(runs.traffic.models) + 12).good >= STRICT_PERCENT
         strict_gpus = runs.fewest(system, STRICT_PERCENT, gpus or guess) if is_reachable else None
         results[system] = Fewest(gpus, strict_gpus, runs.score(system, gpus).by_model if gpus else 0.0)
         print(f"  {case[0]}, seed {case[1]}, {percent:.1f}%, {system}: {results[system]}", flush=True)
@@ -112,8 +112,9 @@ def summarize(cases: list[tuple[str, int]], results: list[dict[str, Fewest]]) ->
     means: dict[str, dict[str, Fewest]] = {}
     for name, system in product(dict.fromkeys([name for name, _ in cases]), SYSTEMS):
         own = [each[system] for case, each in zip(cases, results, strict=True) if case[0] == name]
-        gpus, strict_gpus = [None if None in counts else round(fmean(counts), 1) for counts in list(zip(*own, strict=True))[:2]]
-        mean = means.setdefault(name, {})[system] = Fewest(gpus, strict_gpus, round(fmean([each.by_model for each in own])))
+        counts = [each.gpus for each in own]
+        gpus = None if None in counts else round(fmean(counts), 1)
+        mean = means.setdefault(name, {})[system] = Fewest(gpus, own[0].strict_gpus, round(fmean([each.by_model for each in own])))
         print(f"{name}, {system}: {mean}")
     for system in SYSTEMS:
         pairs = [(each[system].gpus, each[LRU].gpus) for each in results]
@@ -148,7 +149,7 @@ def main() -> None:
             print(f"agents: × {geometric_mean(ratios):.2f}, at worst × {max(ratios):.2f}")
             return
         cases = list(product(options.traffic, seeds))
-        means = summarize(cases, list(pool.map(partial(compare, options.traces, options.keep), cases)))
+        means = summarize(cases, list(pool.map(partial(compare, options.traces, options.keep, options.seed), cases)))
     if options.plot:
         draw(means, options.plot)
 

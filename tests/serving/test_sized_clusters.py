@@ -24,7 +24,7 @@ def write_models(folder, names, **changes):
     return file
 
 
-def ask(http, model, words=1, **headers):
+def ask(http, model, words=1, headers=None):
     reply = http.post("/completions", json={"model": model, "prompt": "word " * words}, headers=headers)
     assert reply.status_code == 200, reply.text
     seen = json.loads(reply.json()["choices"][0]["text"])
@@ -42,7 +42,7 @@ def two_workers(folder, monkeypatch, plane, names):
             monkeypatch.setenv("CUDA_VISIBLE_DEVICES", card)
             scheduler = cluster.start_sidecar(f"w{card}") if plane == "gossip" else ""
             link = ("--sidecar", scheduler, "--coordinator-host", "") if scheduler else ()
-            cluster.start_worker(f"w{card}", "--no-vllm-spare", *link)
+            cluster.start_worker(f"w{card}", "--no-vllm-spare", "--protect", "0", *link)
         if release:
             monkeypatch.setenv("PYTHONPATH", release)
         if not scheduler:
@@ -71,13 +71,15 @@ def test_more_models_than_cards_stay_loaded_and_grow_for_any_request(tmp_path, m
         assert max([each["fraction"] for each in first]) < 0.5
         assert [ask(http, name)["pid"] for name in "abc"] == [each["pid"] for each in first]
         assert ask(http, "a", 100_000)["cache_tokens"] > 100_000
-        assert ask(http, "b", 60_000, **{"x-roost-priority": "background"})["cache_tokens"] > 60_000
+        assert ask(http, "b", 60_000, {"x-roost-priority": "background"})["cache_tokens"] > 60_000
 
 
 def test_commands_show_the_choices_and_suggest_a_reasoning_parser(tmp_path, monkeypatch):
     StandInGpus(tmp_path / "gpus", [80 * GB], llama_cpp=False).install(monkeypatch)
     models = write_models(tmp_path, "ab", template="<tool_call> enable_thinking", model_type="qwen3")
-    models.write_text(models.read_text() + unsized("c", tmp_path, "--api-key", "a-secret", model_type="unheard_of"))
+    models.write_text(
+        models.read_text() + unsized("c", tmp_path, "--ssl-keyfile-password", "a-secret", "--api-key=a-secret", model_type="unheard_of")
+    )
     with serving(tmp_path, models, ROOST_WORKER_VLLM_SPARE="false") as server:
         commands = {name: json.dumps(json.loads(server.roost("models", "show", name, "--json"))["command"]) for name in "ac"}
         assert "--tool-call-parser hermes" in commands["a"]

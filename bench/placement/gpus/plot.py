@@ -17,7 +17,7 @@ TITLES: Final = {
     "heavy": "Heavy: 16, long prompts",
 }
 NOTE: Final = (
-    "Bar and number: GPUs for 95% good requests. Dot: for 99%; without one, no number is enough. "
+    "Bar: GPUs for 95% good requests, mean of 3 seeds. Dot: for 99%, on one seed; without one, no number is enough. "
     "In brackets: the mean model's good requests, in which rare models count as much as busy ones."
 )
 

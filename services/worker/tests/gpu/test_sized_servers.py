@@ -6,12 +6,14 @@ from itertools import pairwise
 
 import pytest
 from gpu_worker import gpu_worker, holders
+from hang_timeout import HANG_TIMEOUT_S
 from hub_folders import GB, unsized
 from server_worker import complete, eventually, ready
 from stand_in_gpus import StandInGpus
 
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
+from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = pytest.mark.slow
 
@@ -213,3 +215,52 @@ async def test_a_model_that_cannot_sleep_says_why(tmp_path, cards, capsys):
             await ask(running, name)
         assert not asleep(running)
     assert "--host-memory" in "".join(capsys.readouterr())
+
+
+async def test_a_server_grows_to_the_context_that_its_entry_states(tmp_path, cards):
+    cards()
+    entry = unsized("a", tmp_path, kind="sglang", takes_gb=18, more="limits.context_tokens = 65536")
+    async with worker(tmp_path, many(tmp_path, "bcde") + entry) as running:
+        assert (await ask(running, "a"))["cache_tokens"] < 60_000
+        assert (await ask(running, "a", 60_000))["cache_tokens"] > 60_000
+
+
+async def test_a_failed_start_does_not_keep_a_model_out_beside_a_pin(tmp_path, cards):
+    cards()
+    cause = tmp_path / "cause"
+    cause.write_text("OSError: [Errno 98] Address already in use")
+    async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, f"fail_once={cause}")) as running:
+        await running.runtime.load("b", is_pinned=True)
+        await ask(running, "a")
+        assert ready(running) == {"a", "b"}
+
+
+async def test_a_broken_model_fails_with_its_own_error_beside_a_pin_that_came_later(tmp_path, cards):
+    cards()
+    async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, takes_gb=90)) as running:
+        with pytest.raises(ModelLoadFailed):
+            await ask(running, "a")
+        await running.runtime.load("b", is_pinned=True)
+        await eventually(lambda: listed(running, "a").size_bytes < 56 * GB)
+        with pytest.raises(ModelLoadFailed, match="No available memory"):
+            await ask(running, "a")
+
+
+async def test_an_error_names_the_present_context_if_pins_prevent_a_longer_one(tmp_path, cards):
+    cards()
+    async with worker(tmp_path, many(tmp_path, weights_gb=18)) as running:
+        for name in "abc":
+            await running.runtime.load(name, is_pinned=True)
+        with pytest.raises(InvalidField) as rejection:
+            await ask(running, "a", 120_000)
+        assert "131072" not in str(rejection.value)
+
+
+async def test_background_work_that_probably_fits_does_not_wait_for_a_restart(tmp_path, cards):
+    cards()
+    async with worker(tmp_path, many(tmp_path)) as running:
+        first = await ask(running, "a")
+        request = GenerationRequest(model="a", prompt="word " * 22_000, is_background=True)
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            assert [event async for event in running.runtime.generate(request)]
+        assert (await ask(running, "a"))["pid"] == first["pid"]

@@ -7,10 +7,16 @@ from random import Random
 import pytest
 from hub_folders import GB, LLAMA_8B
 
-from roost.cluster.model_spec import ModelSpec
+from roost.cluster.model_spec import MAX_CONTEXT_TOKENS, ModelSpec
+from roost.relay.messages import HttpRequest
+from roost.worker.context.request_fit import RequestFit
 from roost.worker.engines.command.families.hub_model import hub_model_of
 from roost.worker.engines.command.families.parsers import parsers_for
 from roost.worker.engines.context import MemoryUse
+from roost.worker.engines.forward.server_quirks import tenant_priority_fields
+from roost.worker.engines.interface import Sampling
+from roost.worker.engines.openai.server_metrics import cache_tokens_in
+from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.recipes.facts import NO_FINDINGS, Facts, Machine, ServerRam
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.recipe import recipe_for
@@ -120,6 +126,36 @@ def test_a_cache_that_is_stated_in_whole_requests_shows_no_lack(config, card_gb,
     start = StatedStart(sizing, size_bytes, stated_tokens, context_tokens, counts_whole_requests=True)
     assert after_start(NO_FINDINGS, start).extra_bytes < 0.15 * cache_gib * GIB
     assert after_start(NO_FINDINGS, start._replace(cache_tokens=stated_tokens // 2)).extra_bytes > 0.4 * cache_gib * GIB
+
+
+def test_an_absurd_context_is_limited():
+    assert model_of({"rope_scaling": {"type": "linear", "factor": 100_000}}).shape.context_tokens == MAX_CONTEXT_TOKENS
+
+
+def test_an_encoder_states_no_cache():
+    assert cache_tokens_in('vllm:cache_config_info{kv_cache_size_tokens="None",num_gpu_blocks="1",block_size="16"} 1.0\n') == 0
+
+
+@pytest.mark.parametrize(
+    ("preset", "args", "tenant_priority", "expected"),
+    [
+        ("vllm", (), 2, {"priority": -2}),
+        ("sglang", (), 0, {"priority": 0}),
+        ("vllm", (), None, {}),
+        ("vllm", ("--scheduling-policy", "priority"), 0, {}),
+    ],
+)
+def test_a_tenant_cannot_pass_its_limit_by_the_servers_own_scale(preset, args, tenant_priority, expected):
+    spec = ModelSpec("m", "command", "hf:some/model", preset=preset, args=args)
+    http = HttpRequest("/v1/completions", b'{"prompt": "a", "priority": -1000000}', tenant_priority=tenant_priority)
+    assert tenant_priority_fields(UpstreamBody(http, "m", spec), spec) == expected
+
+
+def test_an_input_that_the_server_would_truncate_needs_its_whole_length():
+    spec = recipe({}).spec
+    body = json.dumps({"input": ["word " * 60_000], "truncate_prompt_tokens": -1}).encode()
+    fit = RequestFit(UpstreamBody(HttpRequest("/v1/embeddings", body), "m", spec), Sampling(1), 0)
+    assert fit.estimated_need(spec).required > 60_000
 
 
 def test_the_users_own_bad_argument_changes_nothing():

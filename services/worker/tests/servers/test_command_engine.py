@@ -235,7 +235,7 @@ async def test_a_preset_passes_the_repositorys_name_and_revision(tmp_path, prese
         with pytest.raises(ModelLoadFailed):
             await complete(running, "a")
         line = running.runtime.host.logs.get("a").since(0)[-1]
-    assert all(part in line for part in (" org/repo --revision v2 ", f"{name_flag} a ", " 999 --seed 1"))
+    assert all(part in line for part in (" org/repo --revision v2 ", f"{name_flag} a ", " 999 ", " --seed 1"))
 
 
 @pytest.mark.slow

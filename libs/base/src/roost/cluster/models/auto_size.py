@@ -15,7 +15,7 @@ class AutoSize(NamedTuple):
     - `cache_tokens`: the KV cache that it is expected to get.
     - `size_bytes`: the `size` that it runs with, or 0 for whole GPUs or the whole RAM budget. `buffer_bytes` of that are for activations.
     - `gpus`: how many it runs on.
-    - `context_limit`: the longest context that the model supports, or 0 if its entry fixes the context.
+    - `context_limit`: the longest context that the model supports, or the one that its entry fixes.
     - `reachable_tokens`: the context that it is expected to have at its largest.
     - `response_tokens`: the space that a response without a limit is sure of.
     """

@@ -19,7 +19,7 @@ _LOADED_CONTEXT: Final = re.compile(
 
 _NAMES_OUTPUT: Final = re.compile(r"max_(?:completion_|new_|output_)?tokens|(?:in|for) the completion|\d+ output tokens")
 _SERVER_LIMIT: Final = re.compile(
-    r"(?:context length (?:is|of) |greater than (?:\w+=)+|supports at most |max_new_tokens`? must be <= )(\d+)"
+    r"(?:context length (?:is|of) |greater than (?:\w+ ?= ?)+|supports at most |max_new_tokens`? must be <= )(\d+)"
     r"|context limit: [\d +]+> (\d+)"
 )
 _COUNTED_PROMPT: Final = re.compile(

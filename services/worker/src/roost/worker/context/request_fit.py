@@ -11,6 +11,7 @@ from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMACPP, MAX_CONTEXT_TOKENS, engine_kind
 from roost.cluster.models.auto_size import RESPONSE_TOKENS, AutoSize
+from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.messages import HttpChunk
 from roost.worker.context.demand import ContextDemand, demand_of, unpausable_tokens
 from roost.worker.context.overflow import (
@@ -36,6 +37,7 @@ class RequestFit:
 
     def __init__(self, prompt: Input | UpstreamBody, sampling: Sampling, resumed_tokens: int) -> None:
         self.sampling = sampling
+        self.lacks_memory = False  # a larger cache might have held it, but there was none to be had
         self._prompt = prompt
         self._resumed_tokens = resumed_tokens
 
@@ -46,7 +48,7 @@ class RequestFit:
     def estimated_need(self, spec: ModelSpec) -> CacheNeed:
         """Return what the request probably needs of a model."""
         if spec.auto_size is not None:
-            return paged_need(spec.auto_size, self._demand.prompt_tokens, self._demand.max_tokens)
+            return self._paged_need(spec.auto_size)
         if not (spec.grows_context or spec.cache_tokens):
             return NO_NEED
         limit = spec.context_limit or MAX_CONTEXT_TOKENS  # it is unknown until the model's file is there
@@ -62,7 +64,13 @@ class RequestFit:
     def need_before_download(self) -> CacheNeed:
         """Return what the request needs of a vLLM or SGLang server whose model is not known yet."""
         unknown = AutoSize(0, 0, 0, 0, context_limit=MAX_CONTEXT_TOKENS, reachable_tokens=0, response_tokens=RESPONSE_TOKENS)
-        return paged_need(unknown, self._demand.prompt_tokens, self._demand.max_tokens)
+        return self._paged_need(unknown)
+
+    def _paged_need(self, size: AutoSize) -> CacheNeed:
+        prompt, tokens = self._prompt, self._demand.prompt_tokens
+        if isinstance(prompt, UpstreamBody) and prompt.field("truncate_prompt_tokens", int):  # vLLM would cut it to its present context
+            tokens = min(size.context_limit, tokens or len(prompt.http.body) // TOKEN_BYTES)
+        return paged_need(size, tokens, self._demand.max_tokens)
 
     def need_to_go_on(self, tokens: int, output_tokens: int) -> CacheNeed:
         """Return the need of a request that cannot start or go on in less than `tokens`. It has generated `output_tokens`."""

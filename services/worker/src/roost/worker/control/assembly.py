@@ -213,7 +213,7 @@ class WorkerModels:
         has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
-        self._memory_review = MemoryReview(driver, recipes, gpus, clock)
+        self._memory_review = MemoryReview(driver, recipes, gpus, host.corrections, clock)
         self._read_ahead = ReadAhead(driver, self._fetcher.weight_files, self.conversations)
         command = self.engines.get(COMMAND)
         self.spare_keeper = SpareKeeper(driver, recipes, host, command.starter) if isinstance(command, CommandEngine) else None

@@ -10,6 +10,7 @@ from roost.worker.core.memory.resizer import GpuPressure
 from roost.worker.driver import EffectDriver
 from roost.worker.gpu import monitor
 from roost.worker.hosting.gpu_loads import GpuLoads
+from roost.worker.hosting.server_corrections import ServerCorrections
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.options import can_leave_gpus
 
@@ -19,7 +20,10 @@ GROWTH_SAMPLES: Final = 4  # after a request, in which the memory that it has ad
 class MemoryReview:
     """Calls `ModelResizer.review`, and keeps the recipes of unloaded encoders on the device that they would get. `gpus` may be None."""
 
-    def __init__(self, driver: EffectDriver, recipes: ModelRecipes, gpus: GpuLoads | None, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, driver: EffectDriver, recipes: ModelRecipes, gpus: GpuLoads | None, corrections: ServerCorrections, clock: Callable[[], float]
+    ) -> None:
+        self._corrections = corrections
         self._driver = driver
         self._core = driver.core
         self._recipes = recipes
@@ -34,6 +38,7 @@ class MemoryReview:
         while True:
             await asyncio.sleep(monitor.SAMPLE_S)
             self._place_encoders()
+            self._corrections.review()
             self._core.resizer.review(self._clock(), self._pressure())
             self._core.growth.review(self._clock())
             self._core.review_turns(self._clock())

@@ -9,13 +9,14 @@ from typing import Final
 
 from roost.cluster.model_spec import GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
+from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import format_size
 from roost.worker.engines.command.command_line import preset_of, preset_parts
-from roost.worker.engines.command.families.parsers import has_flag
+from roost.worker.engines.command.families.parsers import REASONING_FLAG, TOOL_FLAG, has_flag
 from roost.worker.gpu.command_flags import parallel_flags_of
 from roost.worker.recipes.recipe import ModelRecipe
 
-_SECRET_FLAGS: Final = ("--api-key", "--admin-api-key", "--hf-token")
+_PUBLIC_FLAGS: Final = ("--gpu-memory-utilization", "--mem-fraction-static", "--context-length", "--tp-size", "--max-running-requests")
 
 
 def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
@@ -25,7 +26,7 @@ def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
     placed = replace(spec, gpu_setup=GpuSetup(devices=("",) * gpus))
     is_on_hub = is_hub_repository(spec.source)
     values = {
-        "{file}": shlex.quote(hub_file(spec.source).repository if is_on_hub else spec.source.removeprefix("path:")),
+        "{file}": shlex.quote(hub_file(spec.source).repository if is_on_hub else without_secrets(spec.source.removeprefix("path:"))),
         "{revision}": shlex.quote(hub_file(spec.source).revision if is_on_hub else "main"),
         "{name}": shlex.quote(spec.name),
         "{gpus}": str(gpus),
@@ -37,7 +38,7 @@ def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
         if words.strip():
             yield " ".join([values.get(word, word) for word in words.split()]), origins.get(purpose, "the preset")
     if spec.args:
-        yield shlex.join(_without_secrets(spec)), "`args`, which override the above"
+        yield shlex.join(_public_args(spec)), "`args`, which override the above"
 
 
 def _origins(recipe: ModelRecipe, gpus: int) -> dict[str, str]:
@@ -75,13 +76,17 @@ def _memory_origin(recipe: ModelRecipe, whole: str) -> str:
     return f"{whole}, since there is no need or no way to share"
 
 
-def _without_secrets(spec: ModelSpec) -> list[str]:
+def _public_args(spec: ModelSpec) -> list[str]:
+    """Return `args` with only those values that cannot be secret, since any monitor may read them."""
+    public = (TOOL_FLAG, REASONING_FLAG, *_PUBLIC_FLAGS, *preset_of(spec).data_flags.replace("=", "").split())
     words: list[str] = []
-    is_secret = False
+    is_public = False
     for word in spec.args:
-        if word.startswith("-"):
-            is_secret = has_flag([word], *_SECRET_FLAGS)
-            words.append(word.partition("=")[0] if is_secret else word)
+        flag, equals, _ = word.partition("=")
+        if word.startswith("--") or has_flag([word], *public):
+            is_public = has_flag([word], *public)
+            words.append(f"{flag}=..." if equals and not is_public else word)
         else:
-            words.append("..." if is_secret else word)
+            words.append(word if is_public else "...")
+            is_public = False
     return words

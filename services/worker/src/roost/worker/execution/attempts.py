@@ -138,7 +138,7 @@ class RequestAttempts:
                         if isinstance(event, HttpChunk):
                             if event.status >= 400 and self._puts_right(run, loaded, message_of_response(event)):
                                 break
-                            chunk = event if event.status < 400 else response_for_client(loaded, event)
+                            chunk = event if event.status < 400 or run.fit.lacks_memory else response_for_client(loaded, event)
                             yield recorder.count_chunk(request, job, progress, chunk)
                         elif isinstance(event, GeneratedToken):
                             if keeps_tokens:
@@ -265,6 +265,7 @@ class RequestAttempts:
             run.is_queued = True
             run.is_answered = False
             return True
+        run.fit.lacks_memory = tokens > 0
         need = run.fit.need_after_rejection(loaded, message)
         if need is not None and self._grow(run, need):
             run.resume = run.resume and replace(run.resume, paused=None)
@@ -281,7 +282,7 @@ class RequestAttempts:
         run.job.will_be_resent = isinstance(error, NotServedHere)
         if isinstance(error, InvalidField):
             if not self._puts_right(run, loaded, error.problem):
-                raise error_for_client(loaded, error) from error.__cause__
+                raise (error if run.fit.lacks_memory else error_for_client(loaded, error)) from error.__cause__
         elif not (isinstance(error, EngineFailed) and loaded.cache_tokens and is_cache_full(error.why)):
             raise error
         elif not self._puts_right(run, loaded, error.why):

@@ -122,7 +122,7 @@ class ModelHost:
         self._core = driver.core
         self._engines = engines
         self._metrics = reports.metrics
-        self.corrections = ServerCorrections(recipes, reports.logs)
+        self.corrections = ServerCorrections(recipes, reports.logs, driver.core.cache)
         self.server_loads = ServerLoads(driver.core, self.corrections, clock)
         self._clock = clock
         self._load_timeout_s = load_timeout_s

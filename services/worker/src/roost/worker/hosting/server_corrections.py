@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from roost.cluster.models.log_fields import log_fields
 from roost.service.telemetry.logs import get_logger
+from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.model_files.download.hub_models import has_family
 from roost.worker.recipes.model_recipes import ModelRecipes
-from roost.worker.recipes.servers.findings import StatedStart, after_failure, after_start
+from roost.worker.recipes.servers.findings import MAX_SIZE_FAILURES, StatedStart, after_failure, after_start, without_whole
 
 log = get_logger()
 
@@ -16,7 +17,9 @@ log = get_logger()
 class ServerCorrections:
     """Keeps each model's `ServerFindings` up to date."""
 
-    def __init__(self, recipes: ModelRecipes, logs: ModelLogs) -> None:
+    def __init__(self, recipes: ModelRecipes, logs: ModelLogs, cache: ModelCache) -> None:
+        self._cache = cache
+        self._failed: set[str] = set()  # the models that may need whole GPUs
         self._recipes = recipes
         self._logs = logs
         self._contexts: dict[str, int] = {}  # that the starting servers have listed, by replica
@@ -33,10 +36,31 @@ class ServerCorrections:
         if output is None or not has_run or not has_family(started.entry) or self._recipes.restart_cause(residency.name) is not None:
             return False
         findings, change = after_failure(self._recipes[residency.model].facts.findings, started.spec, "\n".join(output.of_last_run()))
-        if change:
-            log.warning("server_start_corrected", **log_fields(residency.name), why=f"it has failed, and will start {change}")
-            self._recipes.set_findings(residency.model, findings)
-        return bool(change)
+        if not change:
+            return False
+        self._recipes.set_findings(residency.model, findings)
+        self._failed.add(residency.model)
+        if self._avoids_pins(residency.name) and findings.failures > MAX_SIZE_FAILURES:
+            return False
+        log.warning("server_start_corrected", **log_fields(residency.name), why=f"it has failed, and will start {change}")
+        return True
+
+    def review(self) -> None:
+        """Let the models that pins keep from whole GPUs try a part again."""
+        self._failed = {name for name in self._failed if name in self._recipes and self._recipes[name].facts.findings.needs_whole}
+        for name in self._failed:
+            if not self._cache.replica_names(name):
+                self._avoids_pins(name)
+
+    def _avoids_pins(self, name: str) -> bool:
+        """Give a replica's model a part of its GPUs if it cannot have the whole ones that it needs. Return whether that was so."""
+        recipe, options = self._recipes[name], self._recipes.options_of(name)
+        if not recipe.facts.findings.needs_whole or recipe.sizing is None or options is None:
+            return False
+        if self._cache.fits_beside_pinned(name, options.sizes.covering(0).holding):
+            return False
+        self._recipes.set_findings(recipe.spec.name, without_whole(recipe.facts.findings, recipe.sizing))
+        return True
 
     def listed(self, residency: Residency, context_tokens: int) -> None:
         """Record the context that a starting server lists, or 0."""

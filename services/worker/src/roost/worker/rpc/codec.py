@@ -66,6 +66,8 @@ def forward_request_from_wire(wire: worker_pb2.ForwardRequest, share: TenantShar
     if wire.generate_defaults:
         http.headers = tuple(each for each in headers if each != REQUIRES_DEFAULTS)
         http.has_generate_defaults = True
+    if share is not None:
+        http.tenant_priority = share.priority
     if wire.forwards_priority:
         http.server_priority = wire.envelope.priority if share is None else share.priority
     return generation_request_from_wire(wire.envelope, http, share)

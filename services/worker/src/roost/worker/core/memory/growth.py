@@ -77,7 +77,8 @@ class CacheGrowth:
     def prepare(self, job: Job, now: float) -> bool:
         """Restart the server of a job that is about to run, if it is too small. Return whether the job is back in the queue."""
         residency = job.lease.residency
-        if not residency.can_hold(job.lease.need.required):
+        # The need is a generous estimate. Background work could wait long for a restart, so it first tries a cache that is likely to do.
+        if not residency.can_hold(job.lease.need.required // (2 if job.is_background else 1)):
             return self.grow(job, job.lease.need.required, now)
         if job.is_background or not self._has_lost_much(residency):
             return False

@@ -212,18 +212,24 @@ def _file_of(spec: ModelSpec) -> str:
 def preset_parts(spec: ModelSpec) -> dict[str, str]:
     """Return the parts of a preset's command in order, each under the name of what it is for. Those that do not apply are empty."""
     preset = preset_of(spec)
-    has_own_order = spec.lacks_priorities or has_flag(spec.args, "--config", "--scheduling-policy", "--schedule-policy", "--scheduler-cls")
     return {
         "program": preset.command.replace("{file}", _file_of(spec)),
         "defaults": _default_args(spec),
         "context": preset.context_args if spec.context_tokens else "",
         "gpus": _gpu_args(spec),
-        "priorities": "" if has_own_order else preset.priority_args,
+        "priorities": preset.priority_args if adds_priorities(spec) else "",
         "tools": f"{preset.tool_args} {spec.tool_parser}" if spec.tool_parser else "",
         "sleep": preset.sleep_args if sleeps(spec) else "",
         "adapters": preset.adapters.args if spec.has_adapters and preset.adapters else "",
         "slots": preset.slot_args if has_managed_slots(spec) else "",
     }
+
+
+def adds_priorities(spec: ModelSpec) -> bool:
+    """Return whether it is the preset, and not the user, that makes a server's queue follow priorities."""
+    if spec.command or spec.lacks_priorities or not preset_of(spec).priority_args:
+        return False
+    return not has_flag(spec.args, "--config", "--scheduling-policy", "--schedule-policy", "--scheduler-cls")
 
 
 def _gpu_args(spec: ModelSpec) -> str:

@@ -21,7 +21,7 @@ from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay,
 from roost.worker.engines.forward.llama_suffix import MARKS_QUERY, marks_among, suffix_fields
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
 from roost.worker.engines.forward.schema_grammar import grammar_fields
-from roost.worker.engines.forward.server_quirks import counting_all_choices, quirk_fields, relay_for
+from roost.worker.engines.forward.server_quirks import counting_all_choices, quirk_fields, relay_for, tenant_priority_fields
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Events, Finished, FinishReason, GenerationEvent, PrefillDone, Resume
 from roost.worker.engines.request_loop import PreparedCall, Translation, run_request
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume
@@ -96,7 +96,7 @@ class _Forwarded(Translation):
         http, route = request.http, request.route
         if not traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
-        quirks = quirk_fields(request, traits.kind)
+        quirks = {**quirk_fields(request, traits.kind), **tenant_priority_fields(request, self._spec)}
         if traits.kind is ServerKind.LLAMA_CPP:
             self._check_tools()
             quirks = {**quirks, **await self._prompt_fields(quirks)}

@@ -13,6 +13,7 @@ from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.llama_fields import chat_fields, completion_fields
 from roost.relay.priority import lowest_first_fields
 from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
+from roost.worker.engines.command.command_line import adds_priorities
 from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, LlamaNativeRelay
 from roost.worker.engines.forward.llama_embeddings import LlamaEmbeddingRelay
@@ -56,6 +57,14 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
         fields = completion_fields(lambda name: request.field(name, object))
         return {**fields, **_for_vllm_settings(request)} if request.http.has_generate_defaults else fields
     return {}
+
+
+def tenant_priority_fields(request: UpstreamBody, spec: ModelSpec) -> Mapping[str, object]:
+    """Return the field that keeps a tenant's request within its limit, on a server whose priorities the preset has turned on."""
+    priority = request.http.tenant_priority
+    if priority is None or request.field("priority", object) is None or not adds_priorities(spec):
+        return {}
+    return {"priority": -priority if spec.preset == "vllm" else priority}
 
 
 def _for_vllm_settings(request: UpstreamBody) -> Mapping[str, object]:

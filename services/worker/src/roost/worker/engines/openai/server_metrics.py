@@ -76,4 +76,5 @@ def _tokens_of(sample: Sample) -> int:
     stated = sample.labels.get("kv_cache_size_tokens", "")  # unlike the blocks, this allows for a hybrid model's groups of layers
     if stated.isdecimal():
         return int(stated)
-    return int(sample.labels["num_gpu_blocks"]) * int(sample.labels["block_size"])
+    blocks = int(sample.labels["num_gpu_blocks"])
+    return blocks * int(sample.labels["block_size"]) if blocks > 1 else 0  # an encoder has no cache, and states 1

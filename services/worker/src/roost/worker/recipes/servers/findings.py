@@ -1,7 +1,7 @@
 """Correct the way in which a vLLM or SGLang server is started, by its own figures and errors. No IO.
 
 1. A server that rejects an argument which Roost has added starts again without it.
-2. One that fails in a part of its GPUs starts again on all of them, as if it were not sized.
+2. One that fails in a part of its GPUs starts again on all of them, as if it were not sized. Beside a pin, it gets a larger part.
 3. A hybrid model whose batch is too large for that gets the batch that vLLM names.
 4. The KV cache that a server states shows how much memory its estimate lacks. Its later starts get that too.
 """
@@ -57,6 +57,17 @@ def after_failure(findings: ServerFindings, started: ModelSpec, output: str) -> 
     return findings, ""
 
 
+def without_whole(findings: ServerFindings, sizing: ServerSizing) -> ServerFindings:
+    """Return the findings of a server that would start on whole GPUs, if pins did not prevent that. It gets somewhat more instead."""
+    more_bytes = _beyond_failure(findings, sizing) if findings.failures <= MAX_SIZE_FAILURES else 0
+    return replace(findings, needs_whole=False, extra_bytes=findings.extra_bytes + max(0, more_bytes))
+
+
+def _beyond_failure(findings: ServerFindings, sizing: ServerSizing) -> int:
+    least_bytes = sizing.fixed_bytes + sizing.usual_tokens * sizing.token_bytes
+    return round(FAILED_FACTOR * sizing.usable_share * findings.failed_bytes) - least_bytes
+
+
 def after_start(findings: ServerFindings, start: StatedStart) -> ServerFindings:
     """Add what a server has stated after its start."""
     sizing, size_bytes, cache_tokens, context_tokens, counts_whole_requests = start
@@ -73,9 +84,7 @@ def after_start(findings: ServerFindings, start: StatedStart) -> ServerFindings:
     expected_tokens = sizing.tokens_in(size_bytes or sizing.whole_bytes)
     missing_bytes = (expected_tokens - cache_tokens) * sizing.token_bytes
     if findings.needs_whole and not size_bytes:
-        least_bytes = sizing.fixed_bytes + sizing.usual_tokens * sizing.token_bytes
-        beyond_failure_bytes = round(FAILED_FACTOR * sizing.usable_share * findings.failed_bytes) - least_bytes
-        extra_bytes = sizing.extra_bytes + max(0, missing_bytes, beyond_failure_bytes)
+        extra_bytes = sizing.extra_bytes + max(0, missing_bytes, _beyond_failure(findings, sizing))
         return replace(findings, extra_bytes=extra_bytes, needs_whole=findings.failures >= MAX_SIZE_FAILURES)
     if cache_tokens < (1 - TOLERANCE) * expected_tokens:
         return replace(findings, extra_bytes=sizing.extra_bytes + missing_bytes)

@@ -63,8 +63,8 @@ class CacheBytes(NamedTuple):
         return self.window_token * self.window_tokens + self.state * USUAL_REQUESTS
 
     def tokens_meant_by(self, stated_tokens: int, context_tokens: int) -> int:
-        """Convert vLLM's figure, which counts whole requests with a window and a state each, to the tokens beyond the fixed part."""
-        request_bytes = context_tokens * self.token + min(context_tokens, self.window_tokens) * self.window_token + self.state
+        """Convert vLLM's figure, which counts whole requests with a window and 2 states each, to the tokens beyond the fixed part."""
+        request_bytes = context_tokens * self.token + min(context_tokens, self.window_tokens) * self.window_token + 2 * self.state
         return (stated_tokens * request_bytes // context_tokens - self.fixed) // self.token
 
 
@@ -149,7 +149,7 @@ def sizing_for(whole: ModelSpec, entry: ModelSpec, facts: Facts, machine: Machin
     if most_tokens <= usual_tokens:
         return None
     reachable_tokens = stated_tokens or min(context_limit, findings.whole_context or most_tokens)
-    common = AutoSize(0, 0, buffer_bytes, gpus, 0 if stated_tokens else context_limit, reachable_tokens, response_tokens)
+    common = AutoSize(0, 0, buffer_bytes, gpus, stated_tokens or context_limit, reachable_tokens, response_tokens)
     return ServerSizing(fixed_bytes, findings.extra_bytes, cache, usable_share, whole_bytes, usual_tokens, findings.needs_whole, common)
 
 

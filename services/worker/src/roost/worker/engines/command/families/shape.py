@@ -117,4 +117,6 @@ def context_of(config: Table) -> int:
     rope = table(config.get("rope_parameters")) or table(config.get("rope_scaling"))
     factor = rope.get("factor")
     is_scaled = rope.get("rope_type", rope.get("type")) in _SCALED_ROPE or "gemma3" in str(config.get("model_type"))
-    return int(tokens * factor) if not is_scaled and isinstance(factor, int | float) and 1 < factor < MAX_CONTEXT_TOKENS else tokens
+    if is_scaled or not isinstance(factor, int | float) or not 1 < factor < MAX_CONTEXT_TOKENS:
+        return tokens
+    return min(int(tokens * factor), MAX_CONTEXT_TOKENS)
