@@ -47,7 +47,7 @@ SYSTEMS: Final[dict[str, Callable[[Traffic, int, int], Score]]] = {
 class Fewest(NamedTuple):
     """A system's GPUs for each objective, or None if no number is enough. `by_model` is the mean model's percentage at the first."""
 
-    gpus: int | None
+    gpus: float | None
     strict_gpus: int | None
     by_model: float
 
@@ -112,8 +112,8 @@ def summarize(cases: list[tuple[str, int]], results: list[dict[str, Fewest]]) ->
     means: dict[str, dict[str, Fewest]] = {}
     for name, system in product(dict.fromkeys([name for name, _ in cases]), SYSTEMS):
         own = [each[system] for case, each in zip(cases, results, strict=True) if case[0] == name]
-        counts = [each.gpus for each in own]
-        gpus = None if None in counts else round(fmean(counts), 1)
+        counts = [each.gpus for each in own if each.gpus]
+        gpus = round(fmean(counts), 1) if len(counts) == len(own) else None
         mean = means.setdefault(name, {})[system] = Fewest(gpus, own[0].strict_gpus, round(fmean([each.by_model for each in own])))
         print(f"{name}, {system}: {mean}")
     for system in SYSTEMS:

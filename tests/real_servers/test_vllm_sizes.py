@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, ok
+from huggingface_hub import snapshot_download
 from installed_servers import SEARCH_PATH, descendants, is_alive, missing
 
 from roost.cluster.model_spec import GpuSetup, ModelSpec
@@ -53,12 +54,20 @@ def test_vllm_accepts_the_command_of_every_family(server_environment):
     assert done.stdout.count("accepted") == len(FAMILIES), done.stderr
 
 
+def with_longer_context(folder):
+    """Copy SmolLM2 with a longer context. Its least cache already holds its own."""
+    snapshot = snapshot_download(SMOL.removeprefix("hf:"), allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    config = shutil.copytree(snapshot, folder) / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"max_position_embeddings": 32_768}))
+    return f"path:{folder}"
+
+
 @pytest.fixture(scope="module")
 def roost(server_environment, tmp_path_factory):
     folder = tmp_path_factory.mktemp("vllm")
     (folder / "sitecustomize.py").write_text("import sys\nballast = b'x' * 1_500_000_000 * ('--multiprocessing-fork' in sys.argv)\n")
     heavier = f'options.env.PYTHONPATH = "{folder}"\noptions.env.VLLM_WORKER_MULTIPROC_METHOD = "spawn"\n'
-    entries = {"smol": (SMOL, ""), "gpt2": (GPT2, ""), "heavier": (SMOL, heavier)}
+    entries = {"smol": (with_longer_context(folder / "smol"), ""), "gpt2": (GPT2, ""), "heavier": (SMOL, heavier)}
     catalogue = "".join(
         f'[models.{name}]\npreset = "vllm"\nsource = "{source}"\nargs = {ARGS}\n{more}' for name, (source, more) in entries.items()
     )
@@ -74,6 +83,7 @@ def engines(roost):
     return {each.pid for each in descendants(roost.worker_pid) if is_alive(each) and "EngineCore" in " ".join(each.cmdline())}
 
 
+@pytest.mark.sweep(0)
 def test_two_models_stay_loaded_together(roost):
     complete(roost, "smol")
     complete(roost, "gpt2")
@@ -86,7 +96,7 @@ def test_two_models_stay_loaded_together(roost):
 def test_a_long_prompt_makes_one_grow(roost):
     complete(roost, "smol")
     before = roost.sizes()["smol"]
-    assert complete(roost, "smol", 8000)["prompt_tokens"] >= 8000
+    assert complete(roost, "smol", 12_000)["prompt_tokens"] >= 12_000
     assert roost.sizes()["smol"] > before
 
 

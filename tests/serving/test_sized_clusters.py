@@ -24,8 +24,8 @@ def write_models(folder, names, **changes):
     return file
 
 
-def ask(http, model, words=1, headers=None):
-    reply = http.post("/completions", json={"model": model, "prompt": "word " * words}, headers=headers)
+def ask(http, model, words=1, headers=None, **fields):
+    reply = http.post("/completions", json={"model": model, "prompt": "word " * words, **fields}, headers=headers)
     assert reply.status_code == 200, reply.text
     seen = json.loads(reply.json()["choices"][0]["text"])
     return seen | {"fraction": float(dict(pairwise(seen["argv"]))["--gpu-memory-utilization"])}
@@ -37,12 +37,13 @@ def two_workers(folder, monkeypatch, plane, names):
     gpus = StandInGpus(folder / "gpus", [80 * GB] * 2, llama_cpp=False).install(monkeypatch)
     cluster, port, scheduler = LocalCluster(folder, write_models(folder, names), "affinity"), free_port(), ""
     release = plane == "older" and (old_release("564f949a", folder / "source") or pytest.skip("git does not have the release"))
+    (folder / "tenants.toml").write_text("[others]\npriority = 2\n")
     try:
         for card in "01":
             monkeypatch.setenv("CUDA_VISIBLE_DEVICES", card)
             scheduler = cluster.start_sidecar(f"w{card}") if plane == "gossip" else ""
             link = ("--sidecar", scheduler, "--coordinator-host", "") if scheduler else ()
-            cluster.start_worker(f"w{card}", "--no-vllm-spare", "--protect", "0", *link)
+            cluster.start_worker(f"w{card}", "--no-vllm-spare", "--protect", "0", "--tenants", str(folder / "tenants.toml"), *link)
         if release:
             monkeypatch.setenv("PYTHONPATH", release)
         if not scheduler:
@@ -70,6 +71,7 @@ def test_more_models_than_cards_stay_loaded_and_grow_for_any_request(tmp_path, m
         first = [ask(http, name) for name in "abc"]
         assert max([each["fraction"] for each in first]) < 0.5
         assert [ask(http, name)["pid"] for name in "abc"] == [each["pid"] for each in first]
+        assert [ask(http, "a", priority=each)["priority"] for each in (1, 9, 1000)] == [-1, -2, 0]
         assert ask(http, "a", 100_000)["cache_tokens"] > 100_000
         assert ask(http, "b", 60_000, {"x-roost-priority": "background"})["cache_tokens"] > 60_000
 

@@ -72,7 +72,9 @@ MODELS: Final = (
 )
 
 SMALL_CARD_BYTES: Final = 23_500_000_000
-SMALL_CARD_MODELS: Final = tuple([Model(*each, 3.3) for each in ((8, 9, 131), (3, 6.4, 115), (14, 10, 164), (1, 2.5, 33), (8, 16, 131))])
+SMALL_CARD_MODELS: Final = tuple(
+    [Model(*each)._replace(slowness=3.3) for each in ((8, 9, 131), (3, 6.4, 115), (14, 10, 164), (1, 2.5, 33), (8, 16, 131))]
+)
 ARENA_STRETCH: Final = 12  # to 2 hours
 
 

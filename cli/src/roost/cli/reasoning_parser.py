@@ -13,8 +13,9 @@ from roost.cli.extras import missing_extra
 from roost.cluster.errors import RoostError
 from roost.cluster.model_spec import COMMAND, ModelSpec
 from roost.cluster.models.sources import is_hub_repository
-from roost.worker.engines.command.families.hub_model import PRESETS_WITH_FAMILIES, HubModel
+from roost.worker.engines.command.families.hub_model import HubModel
 from roost.worker.engines.command.families.parsers import reasoning_args
+from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
 
 TIMEOUT_S: Final = 10.0
 

@@ -68,7 +68,8 @@ class RequestFit:
 
     def _paged_need(self, size: AutoSize) -> CacheNeed:
         prompt, tokens = self._prompt, self._demand.prompt_tokens
-        if isinstance(prompt, UpstreamBody) and prompt.field("truncate_prompt_tokens", int):  # vLLM would cut it to its present context
+        # vLLM would cut such a prompt to its present context.
+        if isinstance(prompt, UpstreamBody) and prompt.field("truncate_prompt_tokens", int) is not None:
             tokens = min(size.context_limit, tokens or len(prompt.http.body) // TOKEN_BYTES)
         return paged_need(size, tokens, self._demand.max_tokens)
 

@@ -12,8 +12,9 @@ from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import format_size
 from roost.worker.engines.command.command_line import preset_of, preset_parts
-from roost.worker.engines.command.families.parsers import REASONING_FLAG, TOOL_FLAG, has_flag
-from roost.worker.gpu.command_flags import parallel_flags_of
+from roost.worker.engines.command.families.parsers import REASONING_FLAG, TOOL_FLAG
+from roost.worker.engines.command.gpu_flags import parallel_flags_of
+from roost.worker.engines.server_flags import has_flag
 from roost.worker.recipes.recipe import ModelRecipe
 
 _PUBLIC_FLAGS: Final = ("--gpu-memory-utilization", "--mem-fraction-static", "--context-length", "--tp-size", "--max-running-requests")

@@ -28,11 +28,11 @@ from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job, OpenPrompt
 from roost.worker.core.request_status import RequestStatus, waiting_status
 from roost.worker.driver import EffectDriver
-from roost.worker.engines.command.families.hub_model import PRESETS_WITH_FAMILIES
 from roost.worker.engines.interface import (
     Exported,
     Sampling,
 )
+from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.execution.attempts import AdmittedRequest, RequestAttempts

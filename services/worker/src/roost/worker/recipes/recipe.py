@@ -9,8 +9,9 @@ from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.differences import describe, differences
 from roost.worker.core.cache.residency import Cause
 from roost.worker.engines.command.command_line import reserves_gpu_memory, reserves_ram
-from roost.worker.engines.command.families.parsers import TOOL_FLAG, has_flag
+from roost.worker.engines.command.families.parsers import TOOL_FLAG
 from roost.worker.engines.gguf.pooling import pooling_of
+from roost.worker.engines.server_flags import has_flag
 from roost.worker.recipes.facts import NO_FINDINGS, Facts, Machine, ServerRam
 from roost.worker.recipes.gpu_placement import place_on_gpus, uses_gpu
 from roost.worker.recipes.layouts import GpuSpace

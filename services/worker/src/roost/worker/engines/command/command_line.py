@@ -9,10 +9,10 @@ from typing import Final
 
 from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
-from roost.worker.engines.command.families.parsers import has_flag
+from roost.worker.engines.command.gpu_flags import parallel_flags_of
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of, checkpoints_of, host_override
-from roost.worker.gpu.command_flags import parallel_flags_of
+from roost.worker.engines.server_flags import adds_priorities
 
 DEFAULT_HOST: Final = "127.0.0.1"
 PLACEHOLDERS: Final = (
@@ -223,13 +223,6 @@ def preset_parts(spec: ModelSpec) -> dict[str, str]:
         "adapters": preset.adapters.args if spec.has_adapters and preset.adapters else "",
         "slots": preset.slot_args if has_managed_slots(spec) else "",
     }
-
-
-def adds_priorities(spec: ModelSpec) -> bool:
-    """Return whether it is the preset, and not the user, that makes a server's queue follow priorities."""
-    if spec.command or spec.lacks_priorities or not preset_of(spec).priority_args:
-        return False
-    return not has_flag(spec.args, "--config", "--scheduling-policy", "--schedule-policy", "--scheduler-cls")
 
 
 def _gpu_args(spec: ModelSpec) -> str:

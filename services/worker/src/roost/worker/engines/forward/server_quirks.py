@@ -13,12 +13,12 @@ from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.llama_fields import chat_fields, completion_fields
 from roost.relay.priority import lowest_first_fields
 from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
-from roost.worker.engines.command.command_line import adds_priorities
 from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, LlamaNativeRelay
 from roost.worker.engines.forward.llama_embeddings import LlamaEmbeddingRelay
 from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMessagesRelay
 from roost.worker.engines.forward.response_relay import ResponseRelay
+from roost.worker.engines.server_flags import adds_priorities
 from roost.worker.engines.upstream.cut_calls import without_cut_arguments
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind

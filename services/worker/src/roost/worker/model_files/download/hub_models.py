@@ -9,7 +9,8 @@ from pathlib import Path
 
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.sources import is_hub_repository
-from roost.worker.engines.command.families.hub_model import DESCRIBING_FILES, MAX_FILE_BYTES, PRESETS_WITH_FAMILIES, HubModel, hub_model_of
+from roost.worker.engines.command.families.hub_model import DESCRIBING_FILES, MAX_FILE_BYTES, HubModel, hub_model_of
+from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.hub_cache import HubCache
 from roost.worker.model_files.download.hub_weights import weight_files

@@ -13,7 +13,8 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from roost.cluster.model_spec import ModelSpec
-from roost.worker.engines.command.families.parsers import TOOL_FLAG, has_flag
+from roost.worker.engines.command.families.parsers import TOOL_FLAG
+from roost.worker.engines.server_flags import has_flag
 from roost.worker.recipes.facts import ServerFindings
 from roost.worker.recipes.servers.sizing import ServerSizing
 

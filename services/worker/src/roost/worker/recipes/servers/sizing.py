@@ -17,8 +17,8 @@ from roost.cluster.models.auto_size import REASONING_TOKENS, RESPONSE_TOKENS, Au
 from roost.worker.engines.command.command_line import reserves_ram
 from roost.worker.engines.command.cpu_memory import GROWTH_SHARE, OTHER_PROCESSES_BYTES
 from roost.worker.engines.command.families.hub_model import HubModel
-from roost.worker.engines.command.families.parsers import has_flag
 from roost.worker.engines.command.families.shape import CacheShape
+from roost.worker.engines.server_flags import has_flag
 from roost.worker.gpu.devices import MAX_FRACTION
 from roost.worker.recipes.facts import Facts, Machine
 

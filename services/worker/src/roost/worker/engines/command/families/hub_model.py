@@ -12,7 +12,6 @@ from roost.cluster.values import Table, table
 from roost.worker.engines.command.families.parsers import Parsers, parsers_for
 from roost.worker.engines.command.families.shape import CacheShape, cache_shape_of, count_of, text_config_of
 
-PRESETS_WITH_FAMILIES: Final = ("vllm", "sglang")
 DESCRIBING_FILES: Final = (
     "config.json",
     "params.json",

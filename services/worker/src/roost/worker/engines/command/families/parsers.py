@@ -9,6 +9,8 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from roost.worker.engines.server_flags import has_flag
+
 TOOL_FLAG: Final = "--tool-call-parser"
 REASONING_FLAG: Final = "--reasoning-parser"
 _JSON_CALLS: Final = '"parameters": dictionary'  # how Llama's templates ask for a call in JSON
@@ -87,11 +89,6 @@ def _begins_with_reasoning(template: str) -> bool:
         return False
     _, _, generation_prompt = template.rpartition("add_generation_prompt")
     return "enable_thinking" in template or "<think>" in generation_prompt
-
-
-def has_flag(args: Sequence[str], *flags: str) -> bool:
-    """Return whether one of these flags is among a server's arguments, in any of its spellings."""
-    return any(re.split("[=.]", word, maxsplit=1)[0].replace("_", "-") in flags for word in args)
 
 
 def reasoning_args(parsers: Parsers, args: Sequence[str]) -> tuple[str, ...]:
