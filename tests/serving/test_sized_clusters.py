@@ -25,7 +25,7 @@ def write_models(folder, names, **changes):
 
 
 def ask(http, model, words=1, headers=None, **fields):
-    reply = http.post("/completions", json={"model": model, "prompt": "word " * words, **fields}, headers=headers)
+    reply = http.post("/completions", json={"model": model, "prompt": "word " * words, "stream": False, **fields}, headers=headers)
     assert reply.status_code == 200, reply.text
     seen = json.loads(reply.json()["choices"][0]["text"])
     return seen | {"fraction": float(dict(pairwise(seen["argv"]))["--gpu-memory-utilization"])}
@@ -71,7 +71,7 @@ def test_more_models_than_cards_stay_loaded_and_grow_for_any_request(tmp_path, m
         first = [ask(http, name) for name in "abc"]
         assert max([each["fraction"] for each in first]) < 0.5
         assert [ask(http, name)["pid"] for name in "abc"] == [each["pid"] for each in first]
-        assert [ask(http, "a", priority=each)["priority"] for each in (1, 9, 1000)] == [-1, -2, 0]
+        assert [ask(http, "a", priority=each)["priority"] for each in (1, 9, -1000)] == [-1, -2, 0]
         assert ask(http, "a", 100_000)["cache_tokens"] > 100_000
         assert ask(http, "b", 60_000, {"x-roost-priority": "background"})["cache_tokens"] > 60_000
 
