@@ -1,5 +1,5 @@
 # One worker that joins the cluster of another machine, which runs docker-compose.init.yml or `roost init`.
-# With ROOST_ADVERTISE_HOST and ROOST_JOIN in .env:
+# With ROOST_JOIN in .env:
 #
 #     docker compose -f docker-compose.join.yml up --detach --wait
 #

@@ -12,7 +12,7 @@ fail() {
 }
 
 if grep -qsxF "$identity" "$stamp" && { [ -z "$line" ] || grep -qxF "$digest" "$stamp"; }; then
-  echo "This machine has already joined, as $NAME."
+  echo "This machine has already joined${NAME:+, as $NAME}."
   exit
 fi
 # shellcheck disable=SC2086  # split into the address and the token
@@ -21,5 +21,5 @@ set -- ${line#roost join}
 if [ -e "$stamp" ] && ! flock --nonblock "$ROOST_NODE_DIR/running.lock" true; then
   fail "To join with other settings, first stop the worker: docker compose -f docker-compose.join.yml down"
 fi
-roost join "$@" --no-start --node-id "$NAME" --advertise "$ADDRESS" --advertise "$ALIAS"
+roost join "$@" --no-start ${NAME:+--node-id "$NAME"} --advertise "$ADDRESS" --advertise "$ALIAS"
 printf '%s\n' "$identity" "$digest" >"$stamp"

@@ -14,8 +14,8 @@ services:
       ROOST_JOIN:
       ROOST_NODE_DIR: &folder /var/lib/roost/state/node
       NAME: ${ROOST_NODE_ID:-${ROOST_ADVERTISE_HOST:-}}
-      ADDRESS: ${ROOST_ADVERTISE_HOST:?set it in .env to the address at which the cluster reaches this machine}:${ROOST_WORKER_1_PORT:-8001}
-      ALIAS: &alias ${ROOST_ADVERTISE_HOST:-}.roost.internal # for the health check, because the certificate has no loopback name
+      ADDRESS: ${ROOST_ADVERTISE_HOST:-dial-out.roost.internal}:${ROOST_WORKER_1_PORT:-8001} # the default means none
+      ALIAS: &alias ${ROOST_ADVERTISE_HOST:-dial-out}.roost.internal # for the health check, because the certificate has no loopback name
     volumes: ["node:/var/lib/roost/state"]
     restart: "no"
     extends: {file: deploy/docker/choices/roles.yml, service: client}
@@ -47,7 +47,7 @@ services:
       HF_TOKEN:
     networks: {default: {aliases: [*alias]}}
     ports: !override ["${ROOST_WORKER_1_PORT:-8001}:8001", "${ROOST_JOIN_METRICS_PORT:-9101}:9101"] # gRPC and metrics; both need a certificate
-    healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "${ROOST_ADVERTISE_HOST:-}.roost.internal:8001"]}
+    healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "${ROOST_ADVERTISE_HOST:-dial-out}.roost.internal:8001"]}
     volumes: ["node:/var/lib/roost/state"]
     depends_on: !override
       join: {condition: service_completed_successfully}

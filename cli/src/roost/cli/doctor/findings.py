@@ -14,6 +14,7 @@ from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
 from roost.cluster.models.replica_names import label_of, model_of
 from roost.cluster.models.replicas import labelled
+from roost.cluster.reach import REMEDY, UNREACHABLE, is_called_directly, status_of
 from roost.cluster.worker_state import CacheCounters, Liveness, WorkerState
 from roost.service.catalogue_file import truncate_names
 from roost.v1.admin_pb2 import GetConfigStatusResponse
@@ -62,6 +63,9 @@ def check_state(state: ClusterState, wall_s: float) -> Iterator[Finding]:
 def _check_worker(worker: WorkerSnapshot, wall_s: float) -> Iterator[Finding]:
     state, name = worker.state, worker.state.node_id
     if worker.liveness is not Liveness.LIVE:
+        if status_of(worker.liveness.value, state.reach) == UNREACHABLE and worker.age_s < STALE_S:
+            yield broken(f"no gateway can call {name}: {state.reach_problem}", REMEDY)
+            return
         fix = "check that its process is running and can reach the scheduler; see its log"
         yield broken(f"{name} is {worker.liveness.value}, last report {worker.age_s:.0f} s ago", fix)
         return
@@ -110,7 +114,7 @@ def _check_replicas(state: WorkerState) -> Iterator[Finding]:
 def _check_addresses(workers: Sequence[WorkerSnapshot]) -> Iterator[Finding]:
     by_address: dict[str, list[str]] = defaultdict(list)
     for worker in workers:
-        if worker.liveness is Liveness.LIVE and worker.state.address:
+        if worker.liveness is Liveness.LIVE and is_called_directly(worker.state.address, worker.state.reach):
             by_address[worker.state.address].append(worker.state.node_id)
     for address, names in by_address.items():
         if len(names) > 1:

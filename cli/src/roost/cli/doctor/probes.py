@@ -37,6 +37,7 @@ from roost.client.results import ClusterState, ModelForecast, WorkerSnapshot
 from roost.client.transport.targets import parse_schedulers, parse_target
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.model_spec import COMMAND
+from roost.cluster.reach import REMEDY, is_called_directly
 from roost.cluster.worker_state import Liveness
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import check_tokens_file
@@ -112,7 +113,7 @@ async def _check_config_files(
 ) -> list[Finding]:
     """Report schedulers, live workers and gateways whose tokens, tenants or models file is invalid."""
     schedulers = [str(target) for target in parse_schedulers(connection.targets).order()]
-    workers = [address_for_client(worker.state) for view in views.values() for worker in view.workers if worker.liveness is Liveness.LIVE]
+    workers = [address_for_client(worker.state) for view in views.values() for worker in _with_open_port(view.workers)]
     servers = [address for address in dict.fromkeys([*schedulers, *workers]) if address]
     addresses = [str(parse_target(gateway, "gateway")) for gateway in gateways]
     return [*await check_servers(servers, connection.tls, timeout_s), *await check_gateways(addresses, connection.tls, timeout_s)]
@@ -123,7 +124,7 @@ async def fetch_versions(
 ) -> dict[str, str]:
     """Return the Roost version of this command, and of each scheduler, live worker and gateway that responds."""
     addresses = {f"the scheduler at {target}": str(target) for target in parse_schedulers(connection.targets).order()}
-    live = [each.state for each in workers if each.liveness is Liveness.LIVE and each.state.address]
+    live = [each.state for each in _with_open_port(workers)]
     addresses |= {state.node_id: address_for_client(state) for state in live}
     addresses |= {f"the gateway at {gateway}": str(parse_target(gateway, "gateway")) for gateway in gateways}
     limit = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
@@ -149,11 +150,15 @@ async def check_reachability(workers: Sequence[WorkerSnapshot], tls: TlsFiles | 
         if mismatch := await _tls_mismatch(address, tls, timeout_s):
             fix = f"give {name} a certificate for the host that it advertises (`roost certs add --host`), or change its --advertise"
             return broken(f"{name} cannot be called at {address}: {mismatch}", fix)
-        fix = "clients call workers directly: start it with an --advertise HOST:PORT they can reach, or use a gateway"
+        fix = f"gateways and gRPC clients call workers directly: {REMEDY}"
         return broken(f"{name} is unreachable from this machine at {address}: {health.status}", fix)
 
-    live = [worker for worker in workers if worker.liveness is Liveness.LIVE and worker.state.address]
-    return [finding for finding in await asyncio.gather(*map(call, live)) if finding is not None]
+    return [finding for finding in await asyncio.gather(*map(call, _with_open_port(workers))) if finding is not None]
+
+
+def _with_open_port(workers: Sequence[WorkerSnapshot]) -> list[WorkerSnapshot]:
+    """Return the live workers that can be called at their address. A gateway has checked those that dial out."""
+    return [each for each in workers if each.liveness is Liveness.LIVE and is_called_directly(each.state.address, each.state.reach)]
 
 
 async def _tls_mismatch(address: str, tls: TlsFiles | None, timeout_s: float) -> str:
@@ -168,7 +173,7 @@ async def fetch_fingerprints(workers: Sequence[WorkerSnapshot], tls: TlsFiles | 
 
     A worker is called only if one of its loaded models is also loaded on another worker.
     """
-    live = [worker for worker in workers if worker.liveness is Liveness.LIVE and worker.state.address]
+    live = _with_open_port(workers)
     replica_counts = Counter(model for worker in live for model in worker.state.ready_models)
     limit = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
 

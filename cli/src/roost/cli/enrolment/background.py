@@ -16,6 +16,7 @@ from roost.cli.runner import print_stderr
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState
 from roost.cluster.errors import RoostError
+from roost.cluster.reach import PROBING, REMEDY
 from roost.cluster.worker_state import Liveness
 from roost.service.tls import TlsFiles
 
@@ -60,8 +61,9 @@ async def keep_renewed(certificate: Path, renew: Callable[[], object]) -> None:
 
 
 async def wait_until_ready(coordinator: str, tls: TlsFiles, worker: str, log_dir: Path) -> ClusterState:
-    """Wait until the coordinator at HOST:PORT responds and, unless `worker` is empty, lists that worker as live. Never gives up."""
+    """Wait until the coordinator at HOST:PORT responds and, unless `worker` is empty, lists that worker as callable. Never gives up."""
     warn_at = time.monotonic() + SLOW_START_S
+    has_warned = False
     async with RoostClient(coordinator, tls=tls) as client:
         while True:
             try:
@@ -69,9 +71,14 @@ async def wait_until_ready(coordinator: str, tls: TlsFiles, worker: str, log_dir
             except RoostError as error:
                 problem = str(error)
             else:
-                if not worker or any(each.state.node_id == worker and each.liveness is Liveness.LIVE for each in state.workers):
+                own = next((each for each in state.workers if each.state.node_id == worker), None)
+                if not worker or (own is not None and own.liveness is Liveness.LIVE and own.state.reach != PROBING):
                     return state
-                problem = f"{worker} has not registered"
+                problem = f"{worker} has not registered" if own is None else f"no gateway has called {worker} yet"
+                if own is not None and own.state.reach_problem and own.liveness is Liveness.SUSPECT and not has_warned:
+                    print_stderr(f"roost: {worker} gets no requests yet, because no gateway can call it: {own.state.reach_problem}")
+                    print_stderr(f"To fix that, {REMEDY}.")
+                    has_warned, warn_at = True, float("inf")
             if time.monotonic() >= warn_at:
                 print_stderr(f"Still waiting for the coordinator at {coordinator}: {problem}; the logs are in {log_dir}")
                 warn_at = float("inf")

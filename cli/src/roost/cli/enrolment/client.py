@@ -54,7 +54,14 @@ class EnrolmentClient:
         return authority
 
     def enrol(
-        self, authority: x509.Certificate, token: JoinToken, key: ec.EllipticCurvePrivateKey, name: str, hosts: tuple[str, ...]
+        self,
+        authority: x509.Certificate,
+        token: JoinToken,
+        key: ec.EllipticCurvePrivateKey,
+        name: str,
+        hosts: tuple[str, ...],
+        *,
+        is_detected: bool = False,
     ) -> EnrolmentGrant:
         """Join the cluster as `name`, and get TLS certificates for `hosts`. The private `key` only signs the request and is not sent."""
         csr = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, hashes.SHA256())
@@ -64,14 +71,17 @@ class EnrolmentClient:
             name=name,
             hosts=hosts,
             server=self.host,
+            is_detected=is_detected,
             csr=csr.public_bytes(serialization.Encoding.PEM).decode(),
         )
         return self._post(messages.JOIN_PATH, request, EnrolmentGrant, authority)
 
-    def renew(self, authority: x509.Certificate, key: ec.EllipticCurvePrivateKey, name: str, hosts: tuple[str, ...]) -> EnrolmentGrant:
+    def renew(
+        self, authority: x509.Certificate, key: ec.EllipticCurvePrivateKey, name: str, hosts: tuple[str, ...], *, is_detected: bool = False
+    ) -> EnrolmentGrant:
         """Get new certificates for a machine that has joined with `key`, even if its current certificates have expired."""
         signature = key.sign(messages.renewal_statement(pin_of(authority), name, hosts), ec.ECDSA(hashes.SHA256()))
-        request = messages.RenewRequest(name=name, hosts=hosts, signature=signature.hex())
+        request = messages.RenewRequest(name=name, hosts=hosts, signature=signature.hex(), server=self.host, is_detected=is_detected)
         return self._post(messages.RENEW_PATH, request, EnrolmentGrant, authority)
 
     def _post(self, path: str, request: JsonRecord, kind: type[Response], authority: x509.Certificate | None) -> Response:

@@ -224,8 +224,8 @@ def join(
         list[str] | None,
         typer.Argument(
             metavar="[ADDRESS TOKEN] [WORKER FLAGS]",
-            help=f"ADDRESS and TOKEN from the join line; omit both to restart. TOKEN may be - for stdin, or come from {TOKEN_VARIABLE}. "
-            "Any flags of `roost worker` may follow.",
+            help=f"ADDRESS and TOKEN from the join line; omit both to restart, or TOKEN if the first machine has moved. "
+            f"TOKEN may be - for stdin, or come from {TOKEN_VARIABLE}. Any flags of `roost worker` may follow.",
             show_default=False,
         ),
     ] = None,
@@ -303,15 +303,22 @@ def _enrol(
 ) -> JoinedMachineConfig:
     """Join this machine to a cluster with the address and token in `credentials`. Options that are None keep their saved values."""
     from roost.cli.enrolment.client import EnrolmentClient
-    from roost.cli.enrolment.joined_machine import enrol, host_and_port
+    from roost.cli.enrolment.joined_machine import enrol, host_and_port, renew
     from roost.cli.enrolment.state import WorkerFlags
 
     address, text = credentials
-    if not text:
+    if not text and saved is None:
         raise InvalidField("token", f"is missing; give it after ADDRESS, in {TOKEN_VARIABLE}, or as - to read it from stdin")
-    token = parse_join_token(sys.stdin.readline() if text == "-" else text)
+    token = parse_join_token(sys.stdin.readline() if text == "-" else text) if text else None
     host, port = host_and_port(address, "address")
     server = EnrolmentClient(canonical_host(host, "address"), port or JOIN_PORT)
+    if token is None:  # the same cluster at another address, which its CA proves
+        moved = _with_new_flags(state, saved, node_id, advertise, flags).model_copy(
+            update={"server_host": server.host, "server_port": server.port}
+        )
+        config = renew(state, moved, is_starting=True)
+        print(f"The cluster is now at {server}. From now on, `roost join` needs no ADDRESS.")
+        return config
     name, hosts, kept_flags = (saved.name, saved.advertise, saved.worker_flags) if saved else (default_node_name(), (), WorkerFlags())
     try:
         config = enrol(state, server, token, node_id or name, advertise or hosts, flags or kept_flags)

@@ -26,6 +26,7 @@ from roost.cli.enrolment.services import tls_files
 from roost.cli.enrolment.state import FirstMachineConfig, StateFolder
 from roost.cli.runner import handle_signals, run
 from roost.cluster.errors import InvalidField
+from roost.cluster.reach import NO_ADDRESS
 from roost.service.files import SHARED
 from roost.service.process.addresses import join
 from roost.service.rpc.server_tls import server_context
@@ -49,7 +50,7 @@ async def _list_targets(folder: StateFolder, metrics_port: int) -> None:
     written = None
     while True:
         with folder.registry() as registry:
-            nodes = registry.nodes
+            nodes = {name: node for name, node in registry.nodes.items() if node.hosts[0] != NO_ADDRESS}
         targets = [{"targets": [join(node.hosts[0], metrics_port)], "labels": {"instance": name}} for name, node in nodes.items()]
         if targets != written:
             replace_file(TARGETS_FILE, json.dumps(targets), SHARED)

@@ -8,22 +8,23 @@ import json
 import os
 import secrets
 import shlex
-import socket
 import sys
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, make_authority, replace_file, utc_text
 from roost.cli.enrolment.background import READY_POLL_S, keep_renewed, wait_until_ready
-from roost.cli.enrolment.hosts import bind_address, canonical_host, canonical_hosts, default_node_name, is_local_only
+from roost.cli.enrolment.hosts import bind_address, default_node_name
 from roost.cli.enrolment.issuer import CertificateIssuer
 from roost.cli.enrolment.join_token import new_join_token
 from roost.cli.enrolment.messages import TRUST_DOMAIN
+from roost.cli.enrolment.own_hosts import DETECTED, choose_hosts, watch_address
+from roost.cli.enrolment.registry import NodeRegistry
 from roost.cli.enrolment.server import EnrolmentServer, listening_socket
 from roost.cli.enrolment.services import enter_directory_of, first_machine_processes, local_host, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, FirstMachineConfig, StateFolder
@@ -35,13 +36,14 @@ from roost.cli.local.processes import find_port_error
 from roost.cli.local.state_database import remember_once_used
 from roost.cli.local.supervisor import supervise
 from roost.cli.output.devices import ready_lines
+from roost.cli.runner import print_stderr
 from roost.cli.subcommands.credentials import OPERATOR, TOKENS
 from roost.client.client import RoostClient
 from roost.cluster.errors import InvalidField
 from roost.service.auth.roles import Role
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import line_for, new_token
-from roost.service.process.addresses import join, reachable_host
+from roost.service.process.addresses import join
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.server_tls import server_context
 from roost.service.telemetry.logs import configure
@@ -67,8 +69,10 @@ def merged_config(folder: StateFolder, defaults: Mapping[str, object], given: Ma
     Command-line flags (`given`) take precedence over the settings saved by an earlier run, and those take precedence over `defaults`.
     """
     saved = folder.read(CLUSTER_FILE, FirstMachineConfig)
-    base = dict(saved) if saved else {**defaults, "name": default_node_name(), "hosts": given.get("hosts") or _detect_hosts()}
-    config = FirstMachineConfig.model_validate({**base, **given})
+    with folder.registry() if saved else nullcontext(NodeRegistry()) as registry:
+        own = choose_hosts(saved, cast("Sequence[str]", given.get("hosts", ())), registry)
+    base = dict(saved) if saved else {**defaults, "name": default_node_name()}
+    config = FirstMachineConfig.model_validate({**base, **given, "hosts": own.hosts, "address_origin": own.origin})
     CertificateSubject(Role.WORKER, config.name)
     if "worker_flags" in given and not config.has_worker:
         raise InvalidField("worker", "must be given with the worker's flags")
@@ -77,7 +81,9 @@ def merged_config(folder: StateFolder, defaults: Mapping[str, object], given: Ma
             read_tenants(Path(config.tenants))
         except CannotStart as error:
             raise InvalidField("tenants", str(error)) from error
-    return config.model_copy(update={"hosts": canonical_hosts(config.hosts, "host")})
+    for notice in own.notices:
+        print_stderr(notice)
+    return config
 
 
 def create_join_line(folder: StateFolder, ttl_s: float) -> str:
@@ -99,9 +105,10 @@ def set_up(folder: StateFolder, config: FirstMachineConfig) -> CertificateIssuer
         if (path / AUTHORITY_FILE).exists():
             raise InvalidField("dir", f"{path} has a CA certificate without {AUTHORITY}.key; restore the key, or choose another --dir")
         make_authority(path, TRUST_DOMAIN)
+    is_moved = config.address_origin == DETECTED and (path / CLUSTER_FILE).exists()  # DHCP may give it a joined machine's old address
     with folder.registry() as registry:
         for name, node in registry.nodes.items():
-            for taken in {name} & {config.name} | set(node.hosts) & set(config.hosts):
+            for taken in {name} & {config.name} | set(node.hosts) & set(config.hosts[is_moved:]):
                 raise InvalidField("host", f"{taken} belongs to the joined machine {name}; first run `roost nodes remove {name}`")
     if not (path / TOKENS).exists():
         api_key, console_token = new_token(), new_token()
@@ -140,20 +147,10 @@ async def run_first_machine(folder: StateFolder, config: FirstMachineConfig, dat
             folder.path / LOG_FOLDER,
             partial(server.serve, listener),
             partial(keep_renewed, folder.path / f"{OPERATOR}.pem", issuer.renew_own),
+            partial(watch_address, config),
             partial(_announce, folder, config, database_checked),
             partial(_remember_once_used, folder, config, database, database_checked),
         )
-
-
-def _detect_hosts() -> tuple[str, ...]:
-    """Return this machine's address on its default route, and its host name."""
-    addresses = (reachable_host(wildcard) for wildcard in ("0.0.0.0", "::"))  # noqa: S104 - nothing is bound
-    address = next((each for each in addresses if not is_local_only(each)), None)
-    if address is None:
-        raise InvalidField("host", "cannot be detected, because this machine has no default route; give --host ADDRESS")
-    with suppress(InvalidField):
-        return address, canonical_host(socket.gethostname(), "host")
-    return (address,)
 
 
 def _gateway_url(config: FirstMachineConfig) -> str:

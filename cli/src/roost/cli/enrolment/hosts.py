@@ -63,3 +63,8 @@ def bind_address(hosts: Sequence[str]) -> str:
 def default_node_name() -> str:
     """Derive a worker name from this machine's host name."""
     return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname()).lstrip("._-")[:MAX_NAME] or "node"
+
+
+def init_command(hosts: Iterable[str]) -> str:
+    """Return the command that gives the first machine these hosts. They are canonical, so they need no quotes."""
+    return " ".join(["roost init", *(f"--host {host}" for host in dict.fromkeys(hosts))])

@@ -16,13 +16,14 @@ from pydantic import ValidationError
 from roost.cli.certificates import CertificateSubject, certificate_pem, load_authority, load_or_create_key, replace_file, utc_text
 from roost.cli.enrolment import messages
 from roost.cli.enrolment.errors import AddressNotAllowed, EnrolmentRejected, NodeNameTaken, NotAMember, WrongCluster
-from roost.cli.enrolment.hosts import canonical_host, canonical_hosts
+from roost.cli.enrolment.hosts import canonical_host, canonical_hosts, init_command
 from roost.cli.enrolment.join_token import pin_of, public_key_pem
 from roost.cli.enrolment.messages import AuthorityRequest, EnrolmentGrant, EnrolRequest, JsonRecord, RenewRequest
 from roost.cli.enrolment.registry import JoinedNode, NodeRegistry
 from roost.cli.enrolment.state import GOSSIP_KEYS_FILE, FirstMachineConfig, StateFolder, first_problem
 from roost.cli.subcommands.credentials import LOCAL_HOSTS
 from roost.cluster.errors import InvalidField
+from roost.cluster.reach import NO_ADDRESS
 from roost.service.auth.roles import Role
 from roost.service.files import SHARED
 from roost.service.process.addresses import join
@@ -86,11 +87,16 @@ class CertificateIssuer:
         with self._folder.registry() as registry:
             registry.check_token(request.token_id, request.secret, self._clock())
             holder, key = _requested_holder(request.name, request.hosts), _public_key_of(request.csr)
-            self._check_server_host(request.server)
+            server = self._check_server_host(request.server)
             node = JoinedNode(
-                public_key=public_key_pem(key), hosts=holder.hosts, source=source, token_id=request.token_id, expires_at=self._expiry()
+                public_key=public_key_pem(key),
+                hosts=holder.hosts,
+                source=source,
+                token_id=request.token_id,
+                expires_at=self._expiry(),
+                server=server,
             )
-            grant = self._grant(registry, holder, node)
+            grant = self._grant_or_leave_out_address(registry, holder, node, is_detected=request.is_detected)
             self._folder.audit("node_joined", **audited, expires=utc_text(node.expires_at))
         return grant
 
@@ -105,23 +111,40 @@ class CertificateIssuer:
             holder = _requested_holder(request.name, request.hosts)
             # Without a token, a machine may add only the address that its request comes from, as after a new DHCP lease.
             for host in set(holder.hosts) - {*known.hosts, source}:
-                raise AddressNotAllowed(f"{request.name} did not join with the address {host}; join again with a token to change it")
-            node = known.model_copy(update={"hosts": holder.hosts, "source": source, "expires_at": self._expiry()})
-            grant = self._grant(registry, holder, node)
+                if not request.is_detected:
+                    raise AddressNotAllowed(f"{request.name} did not join with the address {host}; join again with a token to change it")
+                holder = _requested_holder(request.name, (NO_ADDRESS,))
+            server = known.server if request.server in ("", known.server) else self._check_server_host(request.server)
+            node = known.model_copy(update={"hosts": holder.hosts, "source": source, "expires_at": self._expiry(), "server": server})
+            grant = self._grant_or_leave_out_address(registry, holder, node, is_detected=request.is_detected)
             self._folder.audit("certificate_renewed", **audited, expires=utc_text(node.expires_at))
         return grant
 
-    def _check_server_host(self, server: str) -> None:
-        """Reject a join through a host name that the coordinator's certificate does not cover, because the worker's TLS would then fail."""
+    def _check_server_host(self, server: str) -> str:
+        """Return the host that a machine has dialled. Reject it if the coordinator's certificate lacks it, because TLS would fail."""
         try:
-            is_covered = canonical_host(server, "address") in self._own_hosts
-        except InvalidField:
-            is_covered = False
-        if not is_covered:
-            raise AddressNotAllowed(
-                f"the cluster's certificates cover {', '.join(self._config.hosts)} but not {server}; "
-                "join through one of those, or restart `roost init` with another --host (under Compose, ROOST_ADVERTISE_HOST)"
-            )
+            host = canonical_host(server, "address")
+        except InvalidField as error:
+            raise AddressNotAllowed(str(error)) from error
+        if host in self._own_hosts:
+            return host
+        hosts = self._config.hosts
+        restart = f"restart the first machine with `{init_command((*hosts, host))}`"
+        raise AddressNotAllowed(
+            f"the cluster's certificates cover {', '.join(hosts)} but not {host}; join through one of those, or "
+            + ("set ROOST_ADVERTISE_HOST on the first machine to a name that all machines reach" if self._config.services else restart)
+        )
+
+    def _grant_or_leave_out_address(
+        self, registry: NodeRegistry, holder: CertificateSubject, node: JoinedNode, *, is_detected: bool
+    ) -> EnrolmentGrant:
+        """Behind NAT, a machine's own address may be another's too. It then gets none, and is called over connections that it opens."""
+        try:
+            return self._grant(registry, holder, node)
+        except AddressNotAllowed:
+            if not is_detected or node.source in node.hosts:
+                raise
+        return self._grant(registry, _requested_holder(holder.name, (NO_ADDRESS,)), node.model_copy(update={"hosts": (NO_ADDRESS,)}))
 
     def _grant(self, registry: NodeRegistry, holder: CertificateSubject, node: JoinedNode) -> EnrolmentGrant:
         config, key = self._config, _stored_key(node)
@@ -129,16 +152,18 @@ class CertificateIssuer:
             raise NodeNameTaken(f"{holder.name} is the name of a service on the first machine; choose another with --node-id")
         registry.admit(holder.name, node, first_name=config.name, first_hosts=(*self._own_hosts, *config.services))
         sidecar = None
-        if config.has_sidecars:
-            others = [each.hosts[0] for name, each in registry.nodes.items() if name != holder.name][:MAX_OTHER_SEEDS]
+        if config.has_sidecars and holder.hosts[0] != NO_ADDRESS:  # gossip needs direct links
+            others = [each.hosts[0] for name, each in registry.nodes.items() if name != holder.name and each.hosts[0] != NO_ADDRESS]
             sidecar = messages.SidecarGrant(
                 certificate=self._sign(CertificateSubject(Role.SIDECAR, holder.name, holder.hosts), key),
                 gossip_keys=(self._folder.path / GOSSIP_KEYS_FILE).read_text("utf-8"),
                 gossip_port=config.gossip_port,
                 grpc_port=config.sidecar_port,
-                seeds=tuple(join(host, config.gossip_port) for host in (config.hosts[0], *others)),
+                seeds=tuple(join(host, config.gossip_port) for host in (config.hosts[0], *others[:MAX_OTHER_SEEDS])),
             )
-        return EnrolmentGrant(certificate=self._sign(holder, key), coordinator_port=config.coordinator_port, sidecar=sidecar)
+        return EnrolmentGrant(
+            certificate=self._sign(holder, key), coordinator_port=config.coordinator_port, sidecar=sidecar, hosts=holder.hosts
+        )
 
     def _expiry(self) -> float:
         return self._clock() + self._config.certificate_lifetime_s

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -23,13 +24,16 @@ from roost.cli.output.devices import ready_lines
 from roost.cli.runner import print_stderr
 from roost.client.transport.targets import parse_target
 from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.reach import NO_INBOUND, has_no_address
 from roost.service.auth.roles import Role
 from roost.service.config.follower import SNAPSHOT_FILE
 from roost.service.files import SHARED
-from roost.service.process.addresses import join, reachable_host
+from roost.service.process.addresses import is_lost, join, reachable_host
 
 NODE_FILE: Final = "node.json"
 WORKER_CERTIFICATE: Final = "worker.pem"
+ADDRESS_CHECK_S: Final = 1.0
+ADDRESS_RETRY_S: Final = 4.0
 
 
 def host_and_port(text: str, field: str) -> tuple[str, int | None]:
@@ -52,13 +56,13 @@ def enrol(
         raise InvalidField("dir", f"{folder.path} holds a cluster's CA; choose another folder for the worker")
     hosts = CertificateSubject(Role.WORKER, name, _hosts_for(server, advertise)).hosts
     authority = server.fetch_authority(token)
-    grant = server.enrol(authority, token, load_or_create_key(folder.path / NODE_KEY_FILE), name, hosts)
+    grant = server.enrol(authority, token, load_or_create_key(folder.path / NODE_KEY_FILE), name, hosts, is_detected=not advertise)
     config = JoinedMachineConfig(
         name=name,
         server_host=server.host,
         server_port=server.port,
         advertise=tuple(advertise),
-        hosts=hosts,
+        hosts=grant.hosts or hosts,
         worker_flags=worker_flags,
         grant=grant,
     )
@@ -70,18 +74,61 @@ def enrol(
     return config
 
 
-def renew(folder: StateFolder, config: JoinedMachineConfig, *, is_starting: bool = False) -> JoinedMachineConfig:
+def renew(folder: StateFolder, config: JoinedMachineConfig, *, is_starting: bool = False, has_moved: bool = False) -> JoinedMachineConfig:
     """Renew this machine's certificates and return its new settings. Raises EnrolmentRejected or EnrolmentUnreachable.
 
-    Set `is_starting` only before this machine's services start. It also detects the machine's address again, and overwrites the saved
-    gossip encryption keys with the cluster's.
+    Set `is_starting` only before this machine's services start. It overwrites the saved gossip encryption keys with the cluster's. With
+    that or `has_moved`, the machine's address is detected again.
     """
     server = EnrolmentClient(config.server_host, config.server_port)
-    hosts = _hosts_for(server, config.advertise) if is_starting else config.hosts
-    grant = server.renew(folder.authority(), load_or_create_key(folder.path / NODE_KEY_FILE), config.name, hosts)
-    renewed = config.model_copy(update={"hosts": hosts, "grant": grant})
+    hosts = _hosts_for(server, config.advertise) if is_starting or has_moved else config.hosts
+    grant = server.renew(
+        folder.authority(), load_or_create_key(folder.path / NODE_KEY_FILE), config.name, hosts, is_detected=not config.advertise
+    )
+    renewed = config.model_copy(update={"hosts": grant.hosts or hosts, "grant": grant})
     _save(folder, renewed, overwrite_gossip_keys=is_starting)
     return renewed
+
+
+class _SidecarMoved(Exception):
+    """This machine has a new address, which its sidecar cannot take while it runs."""
+
+
+class _Membership:
+    """A running machine's settings, as of its last renewal."""
+
+    def __init__(self, folder: StateFolder, config: JoinedMachineConfig) -> None:
+        self.config = config
+        self._folder = folder
+        self._lock = threading.Lock()
+
+    def renew(self, *, has_moved: bool = False) -> None:
+        with self._lock:
+            self.config = renew(self._folder, self.config, has_moved=has_moved)
+
+    async def follow_address(self) -> None:
+        """Get a certificate for the new address whenever the detected one is lost. The worker then advertises that. Raises NotAMember."""
+        last_error = ""
+        while not self.config.advertise:
+            await asyncio.sleep(ADDRESS_CHECK_S)
+            before = self.config
+            if not is_lost(before.hosts[0]):
+                continue
+            try:
+                await asyncio.to_thread(self.renew, has_moved=True)
+            except NotAMember:
+                raise
+            except (RoostError, OSError) as error:
+                if not last_error:
+                    print_stderr(f"roost: this machine has lost the address {before.hosts[0]}, and has no new one yet; retrying: {error}")
+                last_error = str(error)
+                await asyncio.sleep(ADDRESS_RETRY_S)
+                continue
+            last_error = ""
+            now = "behind NAT" if has_no_address(self.config.hosts[0]) else f"at {self.config.hosts[0]}"
+            print_stderr(f"This machine has lost the address {before.hosts[0]}, and is now {now}.")
+            if before.grant.sidecar is not None:
+                raise _SidecarMoved
 
 
 async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -> ExitCode:
@@ -96,10 +143,14 @@ async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -
             raise
         print_stderr(f"roost: starting with the saved certificate, because it cannot be renewed now: {error}")
     enter_directory_of(config.worker_flags)
-    specs = joined_machine_processes(folder.path, config)
-    print(f"Starting {', '.join(spec.name for spec in specs)}; state and logs in {folder.path}", flush=True)
-    renewing = partial(keep_renewed, folder.path / WORKER_CERTIFICATE, partial(renew, folder, config))
-    return await supervise(specs, folder.path / LOG_FOLDER, renewing, partial(_announce, folder, config))
+    membership = _Membership(folder, config)
+    renewing = partial(keep_renewed, folder.path / WORKER_CERTIFICATE, membership.renew)
+    while True:
+        specs = joined_machine_processes(folder.path, membership.config)
+        print(f"Starting {', '.join(spec.name for spec in specs)}; state and logs in {folder.path}", flush=True)
+        with suppress(_SidecarMoved):
+            announcing = partial(_announce, folder, membership.config)
+            return await supervise(specs, folder.path / LOG_FOLDER, renewing, membership.follow_address, announcing)
 
 
 def _hosts_for(server: EnrolmentClient, advertise: Sequence[str]) -> tuple[str, ...]:
@@ -123,5 +174,8 @@ def _save(folder: StateFolder, config: JoinedMachineConfig, *, overwrite_gossip_
 async def _announce(folder: StateFolder, config: JoinedMachineConfig) -> None:
     coordinator = join(config.server_host, config.grant.coordinator_port)
     state = await wait_until_ready(coordinator, tls_files(folder.path, "worker", NODE_KEY_FILE), config.name, folder.path / LOG_FOLDER)
-    ready = f"Ready. {config.name} at {config.hosts[0]} is a worker of the cluster at {coordinator}"
-    print(*ready_lines(state, config.name), ready, sep="\n", flush=True)
+    own = next(each.state for each in state.workers if each.state.node_id == config.name)
+    place = "" if has_no_address(config.hosts[0]) else f" at {config.hosts[0]}"
+    ready = f"Ready. {config.name}{place} is a worker of the cluster at {coordinator}"
+    ways = ["The gateway cannot call this machine, so the worker dials out. No port needs to be opened."] if own.reach in NO_INBOUND else []
+    print(*ready_lines(state, config.name), *ways, ready, sep="\n", flush=True)

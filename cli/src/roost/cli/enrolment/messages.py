@@ -52,7 +52,10 @@ class AuthorityResponse(JsonRecord):
 
 
 class EnrolRequest(JsonRecord):
-    """A machine's request to join the cluster as `name`, with certificates for `hosts`. `server` is the host that the machine dialled."""
+    """A machine's request to join the cluster as `name`, with certificates for `hosts`. `server` is the host that the machine dialled.
+
+    If `is_detected`, the user has not stated the hosts, and the machine would rather have no address than be refused.
+    """
 
     token_id: TokenId
     secret: Annotated[str, Field(pattern="^[0-9a-f]{32}$", repr=False)]
@@ -60,14 +63,20 @@ class EnrolRequest(JsonRecord):
     hosts: HostList
     server: HostText
     csr: str
+    is_detected: bool = False
 
 
 class RenewRequest(JsonRecord):
-    """A machine's request to renew its certificates, authenticated by a hexadecimal ECDSA `signature` made with the machine's key."""
+    """A machine's request to renew its certificates, authenticated by a hexadecimal ECDSA `signature` made with the machine's key.
+
+    `server` and `is_detected` are as in `EnrolRequest`. Older machines leave them out.
+    """
 
     name: NodeName
     hosts: HostList
     signature: str
+    server: HostText = ""
+    is_detected: bool = False
 
 
 class SidecarGrant(JsonRecord):
@@ -89,6 +98,7 @@ class EnrolmentGrant(JsonRecord):
     certificate: str
     coordinator_port: int
     sidecar: SidecarGrant | None = None
+    hosts: HostList = ()  # in the certificate; empty from an older cluster, which grants those requested
 
 
 class RejectionResponse(JsonRecord):

@@ -20,6 +20,7 @@ from roost.cli.enrolment.errors import (
 from roost.cli.enrolment.hosts import is_local_only
 from roost.cli.enrolment.join_token import JoinToken, secret_hash
 from roost.cluster.errors import InvalidField
+from roost.cluster.reach import NO_ADDRESS
 
 MAX_NODES: Final = 4096
 MAX_JOIN_TOKENS: Final = 4096
@@ -42,13 +43,17 @@ class StoredJoinToken(BaseModel):
 
 
 class JoinedNode(BaseModel):
-    """A machine that has joined the cluster. `source` is the IP address of its last request. `expires_at` is its certificate's expiry."""
+    """A machine that has joined the cluster. `source` is the IP address of its last request. `expires_at` is its certificate's expiry.
+
+    `server` is the host at which it reaches the first machine, or empty if it is too old to say.
+    """
 
     public_key: str
     hosts: tuple[str, ...]
     source: str
     token_id: str
     expires_at: float
+    server: str = ""
 
 
 class NodeRegistry(BaseModel):
@@ -93,9 +98,13 @@ class NodeRegistry(BaseModel):
                 raise AddressNotAllowed(f"{host} belongs to the first machine; to run a worker there, use `roost init --worker`")
             if is_local_only(host) and not is_local_only(node.source):
                 raise AddressNotAllowed(f"{host} is a loopback address; give one that other machines reach with --advertise")
-            if known is None or host not in known.hosts:
+            if host != NO_ADDRESS and (known is None or host not in known.hosts):
                 self._check_host_is_free(host, node.source)
         self.nodes[name] = node
+
+    def users_of(self, host: str) -> list[str]:
+        """Return the machines that reach the first machine at `host`, or may."""
+        return [name for name, node in self.nodes.items() if node.server in (host, "")]
 
     def _check_host_is_free(self, host: str, source: str) -> None:
         """Raise AddressNotAllowed if a joining machine requests a certificate for another machine's host name or address."""

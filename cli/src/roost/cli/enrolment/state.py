@@ -53,6 +53,7 @@ class FirstMachineConfig(JsonRecord):
     models: str = ""
     tenants: str = ""
     worker_flags: WorkerFlags = WorkerFlags()
+    address_origin: str = ""  # of the first host: "detected", "own" (stated, and this machine has had it), "other", or "" if not known
     services: tuple[str, ...] = ()  # under Compose, this machine's containers, whose names no other machine may take
 
 

@@ -67,7 +67,7 @@ def worker_json(worker: WorkerSnapshot) -> dict[str, Json]:
         "queue_depth": state.queue_depth,
         "gpu_utilization": state.gpu_utilization,
         "gpu_source": state.gpu_source.value,
-        **attributes(state, "gpu_state", "gpu_names", "gpu_problem", "address", "slots", "busy_slots"),
+        **attributes(state, "gpu_state", "gpu_names", "gpu_problem", "address", "reach", "reach_problem", "slots", "busy_slots"),
         "draining": state.is_draining,
         "memory_capacity_bytes": state.memory_capacity_bytes,
         "memory_used_bytes": state.memory_used_bytes,

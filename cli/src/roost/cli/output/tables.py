@@ -24,6 +24,7 @@ from roost.cluster.models.replicas import labelled
 from roost.cluster.models.tier_use import fetched_share
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.names import printable
+from roost.cluster.reach import REMEDY, UNREACHABLE, describe_address, status_of
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, WorkerState
 from roost.service.catalogue_file import truncate_names
 
@@ -179,7 +180,7 @@ def residents_text(worker: WorkerSnapshot) -> str:
 
 
 def _liveness(worker: WorkerSnapshot) -> Text:
-    text = worker.liveness.value + (", draining" if worker.state.is_draining else "")
+    text = status_of(worker.liveness.value, worker.state.reach) + (", draining" if worker.state.is_draining else "")
     return Text(text, style=_STYLE_OF[worker.liveness])
 
 
@@ -199,9 +200,15 @@ def workers_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
             str(state.queue_depth),
             *(percent_text(worker.measured_gpu_utilization) for _ in gpu),
             f"{size_text(state.memory_used_bytes)} / {size_text(state.memory_capacity_bytes)}{' shared' if state.shared_ram_id else ''}",
-            Text(state.address or "-"),
+            Text(describe_address(state.address, state.reach) or "-"),
         )
     return ResponsiveTable(new_table, ("AGE", "MEMORY", *gpu, "QUEUE"))
+
+
+def _unreachable_lines(workers: Sequence[WorkerSnapshot]) -> list[Text]:
+    unreachable = [each.state for each in workers if status_of(each.liveness.value, each.state.reach) == UNREACHABLE]
+    lines = [f"No gateway can call {each.node_id}: {each.reach_problem}" for each in unreachable]
+    return [Text(line) for line in (*lines, f"To fix that, {REMEDY}.")] if lines else []
 
 
 def pools_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
@@ -237,7 +244,7 @@ def state_view(state: ClusterState) -> Group:
     tiers = (tiers_table(running),) if any(worker.state.stored for worker in running) else ()
     pools = (pools_table(with_gpus),) if with_gpus else ()
     waiting = waiting_lines(state, "Requests that wait for a worker")
-    return Group(Text(totals_line(state)), workers_table(state.workers), *pools, *tiers, *waiting)
+    return Group(Text(totals_line(state)), workers_table(state.workers), *_unreachable_lines(state.workers), *pools, *tiers, *waiting)
 
 
 def waiting_lines(state: ClusterState, label: str) -> list[Text]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Annotated, Final
 
@@ -18,12 +18,13 @@ from roost.cli.options import OPERATE, Timeout, examples
 from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState, WorkerSnapshot
+from roost.client.transport.channels import CannotConnect
+from roost.client.transport.worker_channels import WorkerChannels
 from roost.cluster.errors import RoostError, UnknownModel, UnknownWorker
 from roost.cluster.names import check_model_name, nearest_names, printable
 from roost.cluster.worker_state import Liveness
 from roost.service.errors import from_rpc_error
 from roost.service.peer_network import address_for_client
-from roost.service.rpc.channels import open_channel
 from roost.service.tls import explain_connection_error
 from roost.v1.worker_pb2 import GetLogsRequest, GetLogsResponse
 from roost.v1.worker_pb2_grpc import WorkerStub
@@ -67,8 +68,9 @@ def logs(
     """
 
     async def main() -> ExitCode:
-        reader = ClusterLogs(connection, check_model_name(model), worker, timeout, as_json=as_json)
+        name = check_model_name(model)
         async with connection.client(timeout_s=timeout) as client:
+            reader = ClusterLogs(client.worker_channels, name, worker, timeout, as_json=as_json)
             await reader.fetch(await client.state(), tail)
             if follow:
                 await reader.follow(client)
@@ -96,8 +98,8 @@ class WorkerLog:
 class ClusterLogs:
     """Reads one model's logs from the workers and prints them. `worker_id` is the only worker to read, or empty for all."""
 
-    def __init__(self, connection: Connection, model: str, worker_id: str, timeout_s: float, *, as_json: bool) -> None:
-        self._tls = connection.tls
+    def __init__(self, channels: WorkerChannels, model: str, worker_id: str, timeout_s: float, *, as_json: bool) -> None:
+        self._channels = channels
         self._model = model
         self._worker_id = worker_id
         self._timeout_s = timeout_s
@@ -186,17 +188,22 @@ class ClusterLogs:
         if log.error:
             return
         try:
-            async with open_channel(address, tls=self._tls, has_retries=False) as channel:
+            async with AsyncExitStack() as held:
+                async with asyncio.timeout(silence_s):
+                    channel = await held.enter_async_context(self._channels.lease(worker.state.node_id, address))
                 call = WorkerStub(channel).GetLogs(request)
+                held.callback(call.cancel)
                 while isinstance(part := await asyncio.wait_for(call.read(), silence_s), GetLogsResponse):
                     log.cursor, log.why_no_log = part.cursor, part.why_no_log
                     on_part(part)
         except TimeoutError:
             log.error = f"did not respond at {address} within {silence_s:g} s"
+        except CannotConnect as error:
+            log.error = f"is unreachable at {address}: {str(error).removeprefix(f'{address} ')}"
         except grpc.aio.AioRpcError as error:
             if error.code() in _DENIED:
                 raise from_rpc_error(error) from error
-            why = explain_connection_error(error.details() or error.code().name, has_tls=self._tls is not None)
+            why = explain_connection_error(error.details() or error.code().name, has_tls=self._channels.direct.tls is not None)
             is_too_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
             log.error = "is too old to serve logs; upgrade it" if is_too_old else f"is unreachable at {address}: {why}"
 

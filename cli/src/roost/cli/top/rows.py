@@ -11,6 +11,7 @@ from roost.cluster.memory.pool_use import PoolUse, gpu_names
 from roost.cluster.models.replica_names import further_replicas
 from roost.cluster.models.replicas import labelled, replica_on
 from roost.cluster.models.tier_use import tier_uses
+from roost.cluster.reach import describe_address, status_of
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelStatus
 
 NO_COUNTS = CacheCounters()
@@ -75,7 +76,7 @@ def worker_rows(state: ClusterState, activity: Mapping[str, Activity]) -> list[T
 
 def _worker_row(worker: WorkerSnapshot, activity: Activity, *, has_gpus: bool) -> TopRow:
     state = worker.state
-    liveness = "draining" if state.is_draining and worker.liveness.value == "live" else worker.liveness.value
+    liveness = "draining" if state.is_draining and worker.liveness.value == "live" else status_of(worker.liveness.value, state.reach)
     memory = state.memory_used_bytes / state.memory_capacity_bytes if state.memory_capacity_bytes else 0.0
     models = sorted(state.models.values(), key=lambda model: model.name)
     cells = (
@@ -89,7 +90,8 @@ def _worker_row(worker: WorkerSnapshot, activity: Activity, *, has_gpus: bool) -
         Cell("-", -1.0) if activity.hit_rate < 0 else _percent(activity.hit_rate),
         _names(models),
     )
-    summary = f"{state.address or 'no address'} · last report {worker.age_s:.1f} s ago · {worker.reservations} reservations"
+    address = state.reach_problem or describe_address(state.address, state.reach) or "no address"
+    summary = f"{address} · last report {worker.age_s:.1f} s ago · {worker.reservations} reservations"
     tiers = (f"{use.label}: {stored_text(use.models)}" for use in worker.tiers)
     details = (summary, *(_resident(label, each, gpu_names(state, each)) for label, each in labelled(state.models)), *tiers)
     return TopRow(state.node_id, cells, details, is_unhealthy=worker.liveness.value != "live")

@@ -5,16 +5,24 @@ Workers with equal fingerprints produce the same text for the same request.
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 WEIGHTS: Final = "model"  # identifies the weights, and so the vocabulary
 ADAPTER: Final = "adapter"  # identifies the weights of a LoRA adapter; absent for a base model
 CPU_TYPE: Final = "processor"  # identifies the CPU type, which no setting can change
+_DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 
 
 def parts_of(fingerprint: str) -> dict[str, str]:
     """Parse a worker's fingerprint ("name=value;..." of everything that affects a model's output) into its values by name."""
     return {name: value for name, _, value in (part.partition("=") for part in fingerprint.split(";")) if name}
+
+
+def weights_digest(fingerprint: str) -> str:
+    """Return the digest of a model's weights, or "" if its engine knows them only by a name, which may differ between workers."""
+    weights = parts_of(fingerprint).get(WEIGHTS, "")
+    return weights if _DIGEST.fullmatch(weights) else ""
 
 
 def difference(begun_by: str, continued_by: str) -> tuple[str, ...]:

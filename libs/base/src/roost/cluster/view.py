@@ -16,6 +16,7 @@ from roost.cluster.errors import NoCapacity, NoWorkers, UnknownWorker
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.known_models import KnownModels, SharedCatalogue
 from roost.cluster.names import nearest_names
+from roost.cluster.reach import UNREACHABLE
 from roost.cluster.tracking.silence import SUSPECT_AFTER_S, NameConflicts, SilenceTracker
 from roost.cluster.tracking.stored_models import StorageIndex
 from roost.cluster.tracking.worker_entry import (
@@ -123,11 +124,12 @@ class ClusterView:
             counted = earlier_epochs(before, is_new_epoch=is_new_epoch)
         else:
             catalogue, counted = before.catalogue, before.earlier_epochs
-        became_live = before is None or before.liveness is not _LIVE
+        liveness = Liveness.SUSPECT if state.reach == UNREACHABLE else _LIVE
+        became_live = liveness is _LIVE and (before is None or before.liveness is not _LIVE)
         # a running worker reconnects while none is live, so this scheduler was down or cut off
         if became_live and state.sequence > 1 and not self._counts[_LIVE]:
             self.settled_at = now + self._settle_s
-        entry = WorkerEntry(state, _LIVE, now, is_streamed, stream, catalogue, counted)
+        entry = WorkerEntry(state, liveness, now, is_streamed, stream, catalogue, counted)
         if delta is None:
             self._models.residents_changed(before.state.models if before else {}, state.models)
         elif delta.changed_models:

@@ -16,6 +16,7 @@ from roost.cluster.memory.pools import MAX_GPUS, Footprint, MemoryPool
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import MAX_STORED_MODELS, NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
 from roost.cluster.names import PRIORITIES, check_aliases, check_model_name, check_priority, check_worker_name
+from roost.cluster.reach import check_reach
 from roost.cluster.values import value
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 
@@ -368,6 +369,8 @@ class WorkerState:
     gpu_problem: str = ""  # the driver's message about those that do not
     shared_ram_id: str = ""  # the same for the workers that share one machine's RAM; "" if this one's memory is its own
     shared_ram_bytes: int = 0  # that they may use together
+    reach: str = ""  # see `roost.cluster.reach`; the coordinator sets it
+    reach_problem: str = ""
 
     def __post_init__(self) -> None:
         check_worker_name(self.node_id)
@@ -391,6 +394,7 @@ class WorkerState:
             raise InvalidField("queue_by_priority", f"must be empty or have {PRIORITIES} entries")
         _check_ram_id(self.shared_ram_id)
         check_gpu_status(self.gpu_state, self.gpu_names, self.gpu_problem)
+        check_reach(self.reach, self.reach_problem)
 
     def changes_from(self, before: WorkerState) -> ReportDelta | None:
         """Return which models changed between the worker's earlier report `before` and this one, or None if that is unknown."""

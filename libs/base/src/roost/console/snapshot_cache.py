@@ -19,6 +19,7 @@ from google.protobuf.json_format import MessageToDict
 
 from roost.cluster.errors import NoCapacity, RoostError, ServerStopping
 from roost.cluster.gpu_status import GPU_LOST
+from roost.cluster.reach import REMEDY
 from roost.cluster.worker_state import Liveness
 from roost.console.snapshots import ConsoleSnapshot, ConsoleSource, ConsoleWorker
 from roost.console.view_model import Json, Scope, Visible, build_frame
@@ -73,7 +74,8 @@ def _worker_changes(previous: ConsoleWorker, worker: ConsoleWorker) -> Iterator[
     name = worker.state.node_id
     if previous.liveness is not worker.liveness:
         text, is_bad = _LIVENESS_MESSAGES[worker.liveness]
-        yield f"{name} {text}", is_bad
+        problem = worker.state.reach_problem if worker.liveness is Liveness.SUSPECT else ""
+        yield f"No gateway can call {name}: {problem}. To fix that, {REMEDY}" if problem else f"{name} {text}", is_bad
     is_gpu_lost = worker.state.gpu_state == GPU_LOST
     if is_gpu_lost != (previous.state.gpu_state == GPU_LOST):
         yield f"{name} has lost a GPU: {worker.state.gpu_problem}" if is_gpu_lost else f"{name} no longer reports a lost GPU", is_gpu_lost

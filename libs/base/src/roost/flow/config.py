@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.mobility import Mobility
 from roost.cluster.values import value
 from roost.flow.stream_events import ResumePolicy
 from roost.placement.rng import Rng
@@ -27,6 +28,7 @@ MAX_TIMEOUT_S: Final = 1e9  # 31 years; gRPC treats a timeout of 300 years as al
 MAX_RESUMES: Final = 16  # extra attempts allowed after the first token
 MAX_SCALE: Final = 4.0  # of the configured limit, so that failover from a frozen worker stays bounded
 HEADROOM: Final = 2.0  # the next delay may be this many times the longest one so far
+DEAD_SILENCE_S: Final = 10.0  # schedulers declare a worker dead after this long, by default
 LAST_WORKER_SILENCE_S: Final = 30.0  # with no other worker to go to; above the 25 s in which keepalive detects a dead connection
 
 
@@ -77,6 +79,7 @@ class FlowConfig:
     - `unfit_models`: if the request names a group, its models that cannot serve it.
     - `background_wait_s`: above 0 for a background request: how long after its arrival it may still queue.
     - `names_workers`: an error says which worker failed. That says nothing on one machine.
+    - `mobility`: how the response could move, as far as the request shows. Its worker may know better.
     """
 
     timeout_s: float
@@ -92,6 +95,7 @@ class FlowConfig:
     unfit_models: tuple[str, ...] = ()
     background_wait_s: float = 0.0
     names_workers: bool = True
+    mobility: Mobility = Mobility.CONTINUE
 
     def __post_init__(self) -> None:
         if not 0 < self.timeout_s <= MAX_TIMEOUT_S:

@@ -3,7 +3,7 @@
 1. Request a worker from each scheduler in turn. If none responds, try a worker that served the model before.
 2. Call the worker and pass its stream to the caller.
 3. If the worker rejects the request or is lost, exclude it, back off, and return to step 1.
-4. After the first token, send the tokens so far to the next worker, which resumes from there.
+4. After the first token, send the tokens so far to the next worker, which resumes from there if it has the same weights.
 
 A prompt that exceeds its worker's context goes to one with a longer context, if the scheduler has named that chance.
 A request for a group tries the next model if one fails before the first token. After that token it keeps its model.
@@ -20,10 +20,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, Generic
 
-from roost.cluster.errors import EngineFailed, HandedOver, NoCapacity, NoWorkers, Preempted, RoostError
+from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, NoCapacity, NoWorkers, Preempted, RoostError
 from roost.cluster.limits import MAX_WAITED_S
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunEstimate
-from roost.flow.config import MAX_FETCH_S, MAX_RESUMES, MIN_SILENCE_S, RESUME_WAIT_S, FlowConfig, SilenceLimit
+from roost.flow.config import DEAD_SILENCE_S, MAX_FETCH_S, MAX_RESUMES, MIN_SILENCE_S, RESUME_WAIT_S, FlowConfig, SilenceLimit
 from roost.flow.effects import CallScheduler, CallWorker, Continue, Effect, Emit, Fail, Pause, TargetT
 from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, is_deadline_miss
 from roost.flow.events import Decided, DecisionT, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
@@ -87,6 +87,7 @@ class Flow(Generic[TargetT, DecisionT]):
         "_transcript",
         "attempt",
         "deadline",
+        "mobility",
         "state",
     )
 
@@ -116,6 +117,7 @@ class Flow(Generic[TargetT, DecisionT]):
         self._failures: WorkerFailures | None = None
         self._decision: DecisionT | None = None
         self._transcript = Transcript()
+        self.mobility = config.mobility  # the driver sets it to what the worker says
         self._held: HttpChunk | None = None  # the current worker's events so far, if none has a token
         self._expects_heartbeats = False  # the current worker sends heartbeats, so silence means failure
         self._lost_worker = ""  # the worker that the stream last failed over from
@@ -152,7 +154,7 @@ class Flow(Generic[TargetT, DecisionT]):
         self._last_message_at = now
         if self.state is FlowState.ASKING and type(event) is not Unreachable:
             self._round.record_success(now)
-        event = self._with_longer_context(event)
+        event = _with_doubt(event) if self._transcript.doubts_weights else self._with_longer_context(event)
         if self._decision is not None and self._decision.has_fallback and not self._transcript.has_output:
             event = _with_fallback(event, self._config.path)
             if type(event) is HttpChunk and event.is_stream and (event := self._hold_back(event)) is self._held:
@@ -164,7 +166,7 @@ class Flow(Generic[TargetT, DecisionT]):
             return self._step(Trigger.TOKEN if event.is_stream else Trigger.PROGRESS, event, now)
         elif type(event) is WorkerLost and now >= self.deadline and self.state in _CALLED:  # the RPC's own deadline ended the call
             return self._step(Trigger.DEADLINE, None, now)
-        elif (type(event) is Accepted or type(event) is Started) and self._transcript.relayed_tokens is None:
+        elif type(event) is Accepted or type(event) is Started:
             mismatch = self._transcript.resume_mismatch(event, self._config.resume)
             event = WorkerLost(mismatch, FailureKind.CANNOT_RESUME) if mismatch else event
         return self._step(_TRIGGERS.get(type(event)) or _classify_rejection(event), event, now)
@@ -234,6 +236,11 @@ class Flow(Generic[TargetT, DecisionT]):
     def give_up_at(self) -> float:
         """The time at which to abandon a worker that sends nothing, even if no other worker can take the request."""
         return min(self.deadline, self._last_message_at + self._silence.last_worker_s)
+
+    def may_leave(self, now: float) -> bool:
+        """Return whether to abandon a silent worker, if there is another. A response that it may yet finish is not put at risk."""
+        is_dead = now - self._last_message_at >= DEAD_SILENCE_S
+        return self.can_fail_over and (self.state is not FlowState.STREAMING or self.mobility.allows_move(is_worker_going=is_dead))
 
     @property
     def can_fail_over(self) -> bool:
@@ -326,6 +333,8 @@ class Flow(Generic[TargetT, DecisionT]):
         self._decision = event.decision
         self.attempt += 1
         self._expects_heartbeats, self._held = False, None
+        self.mobility = self._config.mobility
+        self._transcript.on_call()
         previous = str(self._failures.failures[-1]) if self._failures is not None and self._failures.failures else ""
         waited_s = min(MAX_WAITED_S, max(0.0, now - self._began_at))
         left_s = max(MIN_TIMEOUT_S, self.deadline - now)
@@ -529,6 +538,15 @@ def _with_fallback(event: FlowEvent[DecisionT], path: str) -> FlowEvent[Decision
         return WorkerRejected(error, FailureKind.MODEL_FAILED)
     if type(event) is WorkerRejected and is_model_failure(event.error, event.kind):
         return WorkerRejected(event.error, FailureKind.MODEL_FAILED)
+    return event
+
+
+def _with_doubt(event: FlowEvent[DecisionT]) -> FlowEvent[DecisionT]:
+    """Turn a final rejection of a resumed response into a failure of its worker, whose model of that name may be another one."""
+    if type(event) is WorkerRejected and event.kind is None and isinstance(event.error, InvalidField):
+        return WorkerLost(str(event.error), FailureKind.CANNOT_RESUME)
+    if type(event) is HttpChunk and event.status >= 400:
+        return WorkerLost(f"its server returned {event.status} for the resumed response", FailureKind.CANNOT_RESUME)
     return event
 
 

@@ -6,6 +6,7 @@ from array import array
 from dataclasses import dataclass
 
 from roost.cluster.chat import is_plain_text
+from roost.cluster.fingerprints import weights_digest
 from roost.cluster.limits import MAX_WAITED_S
 from roost.flow.stream_events import Accepted, Exactness, ResumePolicy, Started, Token
 
@@ -71,7 +72,9 @@ class Transcript:
     """The client's record of a generation so far, kept for failover: its tokens, its sampling seed and the first worker's settings."""
 
     __slots__ = (
+        "_began_with",
         "approximate_because",
+        "doubts_weights",
         "exactness",
         "fingerprint",
         "handed_over_at",
@@ -86,6 +89,8 @@ class Transcript:
         self.tokens = PackedTokens()
         self.seed: int | None = None
         self.fingerprint = ""
+        self._began_with = ""  # the fingerprint of the first output, also of a forwarded stream
+        self.doubts_weights = False  # a worker that is to resume has not yet shown that it has the same weights
         self.resumes = 0
         self.exactness = Exactness.UNKNOWN
         self.approximate_because = ""
@@ -98,13 +103,25 @@ class Transcript:
         """Whether the caller has received any output: a token, or an event of an HTTP stream that is passed through."""
         return self.tokens.count > 0 or self.relayed_tokens is not None
 
+    def on_call(self) -> None:
+        """Record that a worker is being called."""
+        self.doubts_weights = self.has_output and bool(weights_digest(self._began_with))
+
+    def _on_fingerprint(self, fingerprint: str) -> None:
+        if not self.has_output:
+            self._began_with = fingerprint
+        elif fingerprint:
+            self.doubts_weights = False
+
     def on_accepted(self, step: Accepted) -> None:
         """Save the worker's sampling seed and engine settings for use in a failover. They are fixed once the first token has arrived."""
+        self._on_fingerprint(step.fingerprint)
         if not self.tokens.count:
             self.seed, self.fingerprint = step.seed, step.fingerprint
 
     def on_started(self, step: Started) -> None:
         """Record that an engine has started or resumed the generation."""
+        self._on_fingerprint(step.fingerprint or self._began_with)
         if not self.tokens.count:
             self.fingerprint = step.fingerprint or self.fingerprint
         else:
@@ -117,6 +134,10 @@ class Transcript:
 
     def resume_mismatch(self, step: Accepted | Started, policy: ResumePolicy) -> str:
         """Return why the new worker's output after a failover is not an acceptable continuation under `policy`, or "" if it is."""
+        if self.doubts_weights and weights_digest(step.fingerprint) not in ("", weights_digest(self._began_with)):
+            return "has other weights under this model's name"
+        if self.relayed_tokens is not None:
+            return ""
         emitted = self.tokens.count
         if isinstance(step, Accepted):
             return "" if step.resumed_from == emitted else f"would resume at token {step.resumed_from}, expected token {emitted}"

@@ -54,12 +54,20 @@ class ConnectRequest(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     SIDECAR_ADDRESS_FIELD_NUMBER: _builtins.int
     SIDECAR_PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    WANTS_PROBE_FIELD_NUMBER: _builtins.int
+    CAN_DIAL_OUT_FIELD_NUMBER: _builtins.int
     sidecar_address: _builtins.str
     """host:port of the gRPC services of this worker's gossip sidecar, which clients use as a fallback scheduler. Sent with a report. Empty:
     no sidecar, or unchanged.
     """
     sidecar_peer_address: _builtins.str
     """The sidecar's address for the coordinator. Sent with sidecar_address. Empty: same as sidecar_address."""
+    wants_probe: _builtins.bool
+    """With the first report: gateways should check at once that they can call this worker. False: only after a failed call, or if the
+    worker has a certificate or token in its name.
+    """
+    can_dial_out: _builtins.bool
+    """With the first report: the worker handles DialOutCommand."""
     @_builtins.property
     def report(self) -> _messages_pb2.WorkerLoadReport:
         """The worker's current state."""
@@ -75,10 +83,12 @@ class ConnectRequest(_message.Message):
         result: Global___CommandResult | None = ...,
         sidecar_address: _builtins.str = ...,
         sidecar_peer_address: _builtins.str = ...,
+        wants_probe: _builtins.bool = ...,
+        can_dial_out: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "report", b"report", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "report", b"report", "result", b"result", "sidecar_address", b"sidecar_address", "sidecar_peer_address", b"sidecar_peer_address"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_dial_out", b"can_dial_out", "message", b"message", "report", b"report", "result", b"result", "sidecar_address", b"sidecar_address", "sidecar_peer_address", b"sidecar_peer_address", "wants_probe", b"wants_probe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["report", "result"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
@@ -94,6 +104,7 @@ class ConnectResponse(_message.Message):
 
     WELCOME_FIELD_NUMBER: _builtins.int
     COMMAND_FIELD_NUMBER: _builtins.int
+    DIAL_OUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def welcome(self) -> Global___Welcome:
         """Sent once, after the first report was accepted."""
@@ -102,21 +113,108 @@ class ConnectResponse(_message.Message):
     def command(self) -> Global___Command:
         """A command for the worker."""
 
+    @_builtins.property
+    def dial_out(self) -> Global___DialOutCommand:
+        """Sent only to a worker that has set can_dial_out. It has no result."""
+
     def __init__(
         self,
         *,
         welcome: Global___Welcome | None = ...,
         command: Global___Command | None = ...,
+        dial_out: Global___DialOutCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "message", b"message", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "dial_out", b"dial_out", "message", b"message", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "message", b"message", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "dial_out", b"dial_out", "message", b"message", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "command"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "command", "dial_out"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___ConnectResponse: _TypeAlias = ConnectResponse  # noqa: Y015
+
+@_typing.final
+class DialOutCommand(_message.Message):
+    """Opens a TCP connection, sends "ROOST-DIAL/1 " and a ticket of 16 bytes, and then serves roost.v1.Worker on it with mutual TLS."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    """Where the coordinator sees the gateway. The worker also tries the host at which it reaches the coordinator. Empty: only that."""
+    port: _builtins.int
+    """The gateway's gRPC port. The ticket is all zeros, and the worker keeps a connection open. 0: dial the coordinator's own port once."""
+    ticket: _builtins.bytes
+    """For the coordinator, which relays between the two connections with this ticket. Empty with a port."""
+    def __init__(
+        self,
+        *,
+        host: _builtins.str = ...,
+        port: _builtins.int = ...,
+        ticket: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "port", b"port", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DialOutCommand: _TypeAlias = DialOutCommand  # noqa: Y015
+
+@_typing.final
+class DialOutRequest(_message.Message):
+    """A request for a connection from a worker."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKER_ID_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    worker_id: _builtins.str
+    """The worker. Required."""
+    port: _builtins.int
+    """The caller's gRPC port, for gateways and operators only. 0: the connection goes through the coordinator."""
+    def __init__(
+        self,
+        *,
+        worker_id: _builtins.str = ...,
+        port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["port", b"port", "worker_id", b"worker_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DialOutRequest: _TypeAlias = DialOutRequest  # noqa: Y015
+
+@_typing.final
+class DialOutResponse(_message.Message):
+    """The worker has been asked."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TICKET_FIELD_NUMBER: _builtins.int
+    TRUST_DOMAIN_FIELD_NUMBER: _builtins.int
+    ticket: _builtins.bytes
+    """Without a port: the caller greets the coordinator's port with this, within 10 s, and then starts TLS with the worker."""
+    trust_domain: _builtins.str
+    """The worker's certificate must have the URI spiffe://TRUST_DOMAIN/worker/WORKER_ID. Its host names do not count."""
+    def __init__(
+        self,
+        *,
+        ticket: _builtins.bytes = ...,
+        trust_domain: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket", "trust_domain", b"trust_domain"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DialOutResponse: _TypeAlias = DialOutResponse  # noqa: Y015
 
 @_typing.final
 class Welcome(_message.Message):

@@ -76,6 +76,11 @@ class CoordinatorStub:
                 request_serializer=roost_dot_v1_dot_coordinator__pb2.ForecastRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_coordinator__pb2.ForecastResponse.FromString,
                 _registered_method=True)
+        self.DialOut = channel.unary_unary(
+                '/roost.v1.Coordinator/DialOut',
+                request_serializer=roost_dot_v1_dot_coordinator__pb2.DialOutRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_coordinator__pb2.DialOutResponse.FromString,
+                _registered_method=True)
 
 
 class CoordinatorServicer:
@@ -139,6 +144,13 @@ class CoordinatorServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DialOut(self, request, context):
+        """Asks a worker that cannot be called to open a connection itself. It needs mutual TLS. Sidecars do not serve it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CoordinatorServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -181,6 +193,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.Forecast,
                     request_deserializer=roost_dot_v1_dot_coordinator__pb2.ForecastRequest.FromString,
                     response_serializer=roost_dot_v1_dot_coordinator__pb2.ForecastResponse.SerializeToString,
+            ),
+            'DialOut': grpc.unary_unary_rpc_method_handler(
+                    servicer.DialOut,
+                    request_deserializer=roost_dot_v1_dot_coordinator__pb2.DialOutRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_coordinator__pb2.DialOutResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -401,6 +418,33 @@ class Coordinator:
             '/roost.v1.Coordinator/Forecast',
             roost_dot_v1_dot_coordinator__pb2.ForecastRequest.SerializeToString,
             roost_dot_v1_dot_coordinator__pb2.ForecastResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DialOut(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Coordinator/DialOut',
+            roost_dot_v1_dot_coordinator__pb2.DialOutRequest.SerializeToString,
+            roost_dot_v1_dot_coordinator__pb2.DialOutResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -51,6 +51,8 @@ class CoordinatorStub:
     """Lists the loads and moves that the background plans would start, with reasons. Optionally executes them and waits."""
     Forecast: _grpc.UnaryUnaryMultiCallable[_coordinator_pb2.ForecastRequest, _coordinator_pb2.ForecastResponse]
     """Returns the demand forecast for each model."""
+    DialOut: _grpc.UnaryUnaryMultiCallable[_coordinator_pb2.DialOutRequest, _coordinator_pb2.DialOutResponse]
+    """Asks a worker that cannot be called to open a connection itself. It needs mutual TLS. Sidecars do not serve it."""
 
 @_typing.type_check_only
 class CoordinatorAsyncStub(CoordinatorStub):
@@ -75,6 +77,8 @@ class CoordinatorAsyncStub(CoordinatorStub):
     """Lists the loads and moves that the background plans would start, with reasons. Optionally executes them and waits."""
     Forecast: _aio.UnaryUnaryMultiCallable[_coordinator_pb2.ForecastRequest, _coordinator_pb2.ForecastResponse]  # type: ignore[assignment]
     """Returns the demand forecast for each model."""
+    DialOut: _aio.UnaryUnaryMultiCallable[_coordinator_pb2.DialOutRequest, _coordinator_pb2.DialOutResponse]  # type: ignore[assignment]
+    """Asks a worker that cannot be called to open a connection itself. It needs mutual TLS. Sidecars do not serve it."""
 
 class CoordinatorServicer(metaclass=_abc_1.ABCMeta):
     """Tracks all workers and forwards operator commands to them. Gossip sidecars serve it too, for the whole cluster, except Connect and
@@ -144,5 +148,13 @@ class CoordinatorServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_coordinator_pb2.ForecastResponse, _abc.Awaitable[_coordinator_pb2.ForecastResponse]]:
         """Returns the demand forecast for each model."""
+
+    @_abc_1.abstractmethod
+    def DialOut(
+        self,
+        request: _coordinator_pb2.DialOutRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_coordinator_pb2.DialOutResponse, _abc.Awaitable[_coordinator_pb2.DialOutResponse]]:
+        """Asks a worker that cannot be called to open a connection itself. It needs mutual TLS. Sidecars do not serve it."""
 
 def add_CoordinatorServicer_to_server(servicer: CoordinatorServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

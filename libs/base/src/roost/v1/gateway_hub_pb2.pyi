@@ -32,6 +32,8 @@ class LinkRequest(_message.Message):
     REPLY_FIELD_NUMBER: _builtins.int
     CLAIM_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    PROBED_FIELD_NUMBER: _builtins.int
+    CAN_PROBE_FIELD_NUMBER: _builtins.int
     call: _builtins.int
     """Unique in the gateway's process. The reply repeats it; 0 if none is awaited."""
     peer: _builtins.str
@@ -40,6 +42,8 @@ class LinkRequest(_message.Message):
     """The first message: a random id of the gateway's process."""
     release: _builtins.int
     """Frees this slot. The end of the stream frees all."""
+    can_probe: _builtins.bool
+    """With `hello`: this gateway handles `probe`."""
     @_builtins.property
     def query(self) -> Global___PeerQuery:
         """A call to another gateway."""
@@ -52,6 +56,10 @@ class LinkRequest(_message.Message):
     def claim(self) -> Global___TenantClaim:
         """Admits a request."""
 
+    @_builtins.property
+    def probed(self) -> Global___WorkerProbe:
+        """Whether this gateway can call a worker. Sent after a probe, whether the coordinator or a failed call has caused it."""
+
     def __init__(
         self,
         *,
@@ -62,12 +70,14 @@ class LinkRequest(_message.Message):
         reply: Global___PeerReply | None = ...,
         claim: Global___TenantClaim | None = ...,
         release: _builtins.int = ...,
+        probed: Global___WorkerProbe | None = ...,
+        can_probe: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "hello", b"hello", "kind", b"kind", "query", b"query", "release", b"release", "reply", b"reply"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "hello", b"hello", "kind", b"kind", "probed", b"probed", "query", b"query", "release", b"release", "reply", b"reply"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "claim", b"claim", "hello", b"hello", "kind", b"kind", "peer", b"peer", "query", b"query", "release", b"release", "reply", b"reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "can_probe", b"can_probe", "claim", b"claim", "hello", b"hello", "kind", b"kind", "peer", b"peer", "probed", b"probed", "query", b"query", "release", b"release", "reply", b"reply"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "query", "reply", "claim", "release"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "query", "reply", "claim", "release", "probed"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -85,6 +95,7 @@ class LinkResponse(_message.Message):
     QUERY_FIELD_NUMBER: _builtins.int
     REPLY_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
+    PROBE_FIELD_NUMBER: _builtins.int
     call: _builtins.int
     """As in the LinkRequest that caused it."""
     peer: _builtins.str
@@ -105,6 +116,10 @@ class LinkResponse(_message.Message):
     def refusal(self) -> _scheduler_pb2.Refusal:
         """Why a claim was rejected."""
 
+    @_builtins.property
+    def probe(self) -> Global___WorkerProbe:
+        """Asks the gateway to connect to a worker. Only a coordinator sends it."""
+
     def __init__(
         self,
         *,
@@ -114,16 +129,55 @@ class LinkResponse(_message.Message):
         query: Global___PeerQuery | None = ...,
         reply: Global___PeerReply | None = ...,
         refusal: _scheduler_pb2.Refusal | None = ...,
+        probe: Global___WorkerProbe | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "query", b"query", "refusal", b"refusal", "reply", b"reply", "roster", b"roster"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "probe", b"probe", "query", b"query", "refusal", b"refusal", "reply", b"reply", "roster", b"roster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "kind", b"kind", "peer", b"peer", "query", b"query", "refusal", b"refusal", "reply", b"reply", "roster", b"roster"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "kind", b"kind", "peer", b"peer", "probe", b"probe", "query", b"query", "refusal", b"refusal", "reply", b"reply", "roster", b"roster"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["roster", "query", "reply", "refusal"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["roster", "query", "reply", "refusal", "probe"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___LinkResponse: _TypeAlias = LinkResponse  # noqa: Y015
+
+@_typing.final
+class WorkerProbe(_message.Message):
+    """A gateway's attempt to connect to a worker."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKER_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    REACH_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    worker_id: _builtins.str
+    """The worker."""
+    address: _builtins.str
+    """As in its report. In a result: the address that was tried."""
+    peer_address: _builtins.str
+    """As in its report. Empty in a result."""
+    reach: _builtins.str
+    """In a result: as in WorkerLoadReport, where empty means a direct connection."""
+    problem: _builtins.str
+    """In a result: why the worker is unreachable."""
+    def __init__(
+        self,
+        *,
+        worker_id: _builtins.str = ...,
+        address: _builtins.str = ...,
+        peer_address: _builtins.str = ...,
+        reach: _builtins.str = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "peer_address", b"peer_address", "problem", b"problem", "reach", b"reach", "worker_id", b"worker_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WorkerProbe: _TypeAlias = WorkerProbe  # noqa: Y015
 
 @_typing.final
 class GatewayRoster(_message.Message):

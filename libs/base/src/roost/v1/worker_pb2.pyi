@@ -168,6 +168,30 @@ FILE_STATE_PRESENT: FileState.ValueType  # 4
 """It has the file, and serves it through CopyFile."""
 Global___FileState: _TypeAlias = FileState  # noqa: Y015
 
+class _Mobility:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _MobilityEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Mobility.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    MOBILITY_UNSPECIFIED: _Mobility.ValueType  # 0
+    """Another worker can continue it, or the worker is too old to say."""
+    MOBILITY_RERUN: _Mobility.ValueType  # 1
+    """It must be rerun from the start, which should give the same output."""
+    MOBILITY_NONE: _Mobility.ValueType  # 2
+    """A rerun would give other output."""
+
+class Mobility(_Mobility, metaclass=_MobilityEnumTypeWrapper):
+    """How a response that has begun can move to another worker."""
+
+MOBILITY_UNSPECIFIED: Mobility.ValueType  # 0
+"""Another worker can continue it, or the worker is too old to say."""
+MOBILITY_RERUN: Mobility.ValueType  # 1
+"""It must be rerun from the start, which should give the same output."""
+MOBILITY_NONE: Mobility.ValueType  # 2
+"""A rerun would give other output."""
+Global___Mobility: _TypeAlias = Mobility  # noqa: Y015
+
 @_typing.final
 class GenerateRequest(_message.Message):
     """A generation or embedding request."""
@@ -505,6 +529,9 @@ class GenerateResponse(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
+    MOBILITY_FIELD_NUMBER: _builtins.int
+    mobility: Global___Mobility.ValueType
+    """What another worker could do with the stream from this message on. A client that hears nothing for a while goes by it."""
     @_builtins.property
     def accepted(self) -> Global___GenerationAccepted:
         """The request is in the worker's queue."""
@@ -519,7 +546,9 @@ class GenerateResponse(_message.Message):
 
     @_builtins.property
     def progress(self) -> Global___Progress:
-        """A heartbeat, sent once a second while there is nothing else to send. With a generation_id it may precede accepted."""
+        """A heartbeat, sent once a second while there is nothing else to send. With a generation_id it may precede accepted. With the
+        metadata `roost-heartbeats`, it is also sent while the request is still arriving.
+        """
 
     @_builtins.property
     def started(self) -> Global___GenerationStarted:
@@ -538,10 +567,11 @@ class GenerateResponse(_message.Message):
         progress: Global___Progress | None = ...,
         started: Global___GenerationStarted | None = ...,
         http: Global___HttpChunk | None = ...,
+        mobility: Global___Mobility.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "http", b"http", "progress", b"progress", "started", b"started", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "http", b"http", "progress", b"progress", "started", b"started", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "http", b"http", "mobility", b"mobility", "progress", b"progress", "started", b"started", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["accepted", "token", "completion", "progress", "started", "http"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015

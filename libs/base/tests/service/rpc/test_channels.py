@@ -168,7 +168,7 @@ async def test_a_stream_survives_a_pause_longer_than_the_ping_timeout() -> None:
     assert received == [b"one", b"two"]
 
 
-def test_both_ends_use_the_same_keepalive_settings() -> None:
-    watching = keepalive_options(KEEPALIVE_S, KEEPALIVE_TIMEOUT_S)
-    assert set(watching) <= set(SERVER_OPTIONS)
-    assert ("grpc.http2.ping_timeout_ms", 5_000) in watching
+def test_a_server_outwaits_its_clients_during_an_outage() -> None:
+    client, server = dict(keepalive_options(KEEPALIVE_S, KEEPALIVE_TIMEOUT_S)), dict(SERVER_OPTIONS)
+    assert server["grpc.keepalive_time_ms"] == client["grpc.keepalive_time_ms"]
+    assert server["grpc.http2.ping_timeout_ms"] > client["grpc.http2.ping_timeout_ms"] == 5_000

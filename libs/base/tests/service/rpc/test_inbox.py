@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from roost.service.rpc.h2.inbox import MAX_CONSECUTIVE_READS, Inbox
+from roost.service.rpc.h2.inbox import MAX_CONSECUTIVE_READS, Inbox, StreamControl
 from roost.service.rpc.h2.messages import MessageReader, framed
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
 
 async def test_a_reader_with_many_buffered_messages_yields_to_other_tasks() -> None:
-    inbox, read, seen = Inbox(MessageReader(100), ReceiveLimiter(), lambda _: None), list[bytes](), list[int]()
+    inbox, read, seen = Inbox(MessageReader(100), ReceiveLimiter(), StreamControl(print, print, print)), list[bytes](), list[int]()
     sent = [b"%d" % number for number in range(3 * MAX_CONSECUTIVE_READS)]
     inbox.feed(b"".join(map(framed, sent)))
     inbox.complete()

@@ -43,15 +43,17 @@ from roost.client.results import (
     PlannedStep,
     WorkerOutcome,
 )
-from roost.client.transport.channels import ChannelCache
+from roost.client.transport.channels import CannotConnect, ChannelCache
 from roost.client.transport.cluster_caller import ClusterCaller, SchedulerProber, Unary
 from roost.client.transport.schedule_stream import PendingSchedule, ScheduleStreams
 from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_schedulers, parse_target
+from roost.client.transport.worker_channels import WorkerChannels
 from roost.cluster.chat import Prompt
 from roost.cluster.conversations import describe
 from roost.cluster.embedding import Embedding, Input
-from roost.cluster.errors import InvalidField, RoostError, UnknownModel
+from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.limits import GENERATION_ID_BYTES
+from roost.cluster.mobility import Mobility
 from roost.cluster.names import check_model_name
 from roost.cluster.prefix import PromptHashes, hash_prompt, hash_session, hash_text
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
@@ -125,7 +127,8 @@ class RoostClient:
         self._draw_id = draw_id
         self._channels = ChannelCache(lambda address: open_channel(address, tls=tls), tls=tls)
         # No retries on an unavailable worker: getting another worker from the scheduler is faster.
-        self._worker_channels = ChannelCache(dial_worker or (lambda address: open_channel(address, tls=tls, has_retries=False)), tls=tls)
+        direct = ChannelCache(dial_worker or (lambda address: open_channel(address, tls=tls, has_retries=False)), tls=tls)
+        self.worker_channels = WorkerChannels(direct, self._schedulers.coordinators, self._channels)
         self._prober = SchedulerProber(self._schedulers, self._channels)
         self._caller = ClusterCaller(self._schedulers, self._channels, self._prober.ensure_probing, on_behalf_of)
         self._stream_channels = self._channels if dial_decider is None else ChannelCache(dial_decider, tls=tls)
@@ -148,7 +151,7 @@ class RoostClient:
         await self._prober.close()
         await self._schedule_streams.close()
         await self._stream_channels.close()
-        await self._worker_channels.close()
+        await self.worker_channels.close()
         await self._channels.close()
 
     def known_workers(self) -> list[KnownWorker]:
@@ -252,6 +255,7 @@ class RoostClient:
             unfit_models=options.get("unfit_models", ()),
             background_wait_s=wait_s,
             names_workers=self._names_workers,
+            mobility=Mobility.CONTINUE if forward is None else forward.mobility,
         )
 
         tenant, asked_priority = options.get("tenant", ""), options.get("asked_priority", 0)
@@ -287,7 +291,7 @@ class RoostClient:
             run=self._run_times.estimate(model, max_tokens, now) if config.has_deadline else UNKNOWN_RUN,
             recall=recall,
         )
-        run = GenerationRun(flow, call_scheduler, self._worker_channels, options.get("on_pause", lambda _: None), forward)
+        run = GenerationRun(flow, call_scheduler, self.worker_channels, options.get("on_pause", lambda _: None), forward)
 
         def on_completed(completed: Completed) -> None:
             if run.decision is not None:
@@ -394,31 +398,31 @@ class RoostClient:
         Raises InvalidField, UnknownModel, ClusterUnreachable.
         """
 
-        async def expire(address: str, name: str) -> None:
-            with suppress(RoostError):
-                worker = ClusterCaller(SchedulerPool([parse_target(address, "worker")]), self._channels)
-                if keep_s:  # another method, since an older worker would ignore the time
-                    keeping = worker_pb2.KeepModelRequest(model=name, caller=caller, keep_s=keep_s)
-                    await worker.call(lambda channel: WorkerStub(channel).KeepModel, keeping, timeout_s=self._timeout_s)
-                else:
-                    request = worker_pb2.ExpireModelRequest(model=name, caller=caller)
-                    await worker.call(lambda channel: WorkerStub(channel).ExpireModel, request, timeout_s=self._timeout_s)
+        async def expire(worker_id: str, address: str, name: str) -> None:
+            with suppress(CannotConnect, TimeoutError, grpc.aio.AioRpcError):
+                async with asyncio.timeout(self._timeout_s), self.worker_channels.lease(worker_id, address) as channel:
+                    if keep_s:  # another method, since an older worker would ignore the time
+                        await WorkerStub(channel).KeepModel(worker_pb2.KeepModelRequest(model=name, caller=caller, keep_s=keep_s))
+                    else:
+                        await WorkerStub(channel).ExpireModel(worker_pb2.ExpireModelRequest(model=name, caller=caller))
 
         # The scheduler may not know yet of a replica that has just served this client.
-        replicas = {(each.worker_address, each.model or model) for name, each in self._known_workers.items() if name == model}
+        replicas = {
+            (each.worker_id, each.worker_address, each.model or model) for name, each in self._known_workers.items() if name == model
+        }
         try:
             replicas |= await self._find_replicas(check_model_name(model), set())
         except (ClusterUnreachable, UnknownModel):  # a restarted scheduler learns the workers' models late
             if not replicas:
                 raise
-        await asyncio.gather(*(expire(address, name) for address, name in replicas))
+        await asyncio.gather(*(expire(worker_id, address, name) for worker_id, address, name in replicas if address))
 
-    async def _find_replicas(self, model: str, seen: set[str]) -> set[tuple[str, str]]:
-        """Return the worker address and model name of each replica behind a model, alias, adapter or group."""
+    async def _find_replicas(self, model: str, seen: set[str]) -> set[tuple[str, str, str]]:
+        """Return the worker, its address and the model name of each replica behind a model, alias, adapter or group."""
         seen.add(model)
         request = scheduler_pb2.GetClusterStateRequest(model=model)
         wire = await self._caller.call(lambda channel: SchedulerStub(channel).GetClusterState, request, timeout_s=self._timeout_s)
-        replicas = {(address_for_client(worker.report), model) for worker in wire.workers}
+        replicas = {(worker.report.node_id, address_for_client(worker.report), model) for worker in wire.workers}
         for name in [name for view in wire.models for name in (view.model.base, *view.model.group.models) if name]:
             if name not in seen:
                 with suppress(UnknownModel):  # a group may list a model that no worker serves now
@@ -481,7 +485,7 @@ class RoostClient:
                 self._schedulers.add_sidecars([parse_target(sidecar, "sidecar")])
 
     def __repr__(self) -> str:
-        return f"<RoostClient {self._schedulers!r} {self._worker_channels!r}>"
+        return f"<RoostClient {self._schedulers!r} {self.worker_channels!r}>"
 
 
 def _schedule_request(

@@ -1,7 +1,7 @@
 """Decide whether to fail over from a silent worker, while the call to it stays open.
 
 1. The worker has sent nothing for too long. If this process was itself delayed, first give unread messages time to arrive.
-2. Query the scheduler, in a dry run, for another worker that could take the request. Repeat until there is one.
+2. If the response may move (`Flow.may_leave`), ask the scheduler, in a dry run, for another worker to take it. Repeat until there is one.
 3. Interrupt the call when there is one, or at the time limit `Flow.give_up_at`. Any message from the worker ends the check instead.
 """
 
@@ -13,9 +13,9 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from roost.client.results import Decision
-from roost.client.transport.channels import ChannelCache
 from roost.client.transport.schedule_stream import PendingSchedule
 from roost.client.transport.targets import Target
+from roost.client.transport.worker_channels import WorkerChannels
 from roost.flow.config import SILENCE_S
 from roost.flow.events import Decided, Unreachable
 from roost.flow.flow import Flow
@@ -29,7 +29,7 @@ class FailoverCheck:
 
     __slots__ = ("_channels", "_flow", "pending", "task")
 
-    def __init__(self, flow: Flow[Target, Decision], channels: ChannelCache) -> None:
+    def __init__(self, flow: Flow[Target, Decision], channels: WorkerChannels) -> None:
         self._flow = flow
         self._channels = channels
         self.pending: PendingSchedule | None = None
@@ -55,12 +55,12 @@ class FailoverCheck:
     async def _run(self, interrupt: Callable[[], None]) -> None:
         flow, clock = self._flow, asyncio.get_running_loop().time
         await asyncio.sleep(min(clock() - flow.next_timer(), SILENCE_S, flow.deadline - clock()))
-        if flow.decision is not None:  # the connection may be dead, so later calls open a new one
-            self._channels.forget(flow.decision.worker_address)
+        if flow.decision is not None:
+            self._channels.doubt(flow.decision.worker_id, flow.decision.worker_address)
         scheduler_round = flow.scheduler_round()
         with suppress(TimeoutError):
             async with asyncio.timeout_at(flow.give_up_at):
-                while not (flow.can_fail_over and await self._has_other_worker(scheduler_round)):  # noqa: ASYNC110 - polls a remote scheduler
+                while not (flow.may_leave(clock()) and await self._has_other_worker(scheduler_round)):  # noqa: ASYNC110 - polls a remote scheduler
                     await asyncio.sleep(RECHECK_S)
         interrupt()
 

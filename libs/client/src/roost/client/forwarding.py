@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from roost.cluster.mobility import Mobility, mobility_of
 from roost.relay.messages import REQUIRES_DEFAULTS, HttpChunk, HttpRequest
 from roost.v1 import worker_pb2
 
@@ -24,6 +25,11 @@ class Forward:
     sent_text: Callable[[], tuple[str, int]] = lambda: ("", 0)
     session: str = ""
     has_begun: Callable[[], bool] = lambda: False  # a stream then rather goes on with other defaults than fails
+
+    @property
+    def mobility(self) -> Mobility:
+        """How the response could move, as far as the request shows."""
+        return mobility_of(can_continue=self.http.can_continue, is_repeatable=self.http.is_deterministic)
 
     def to_wire(self, envelope: worker_pb2.GenerateRequest) -> worker_pb2.ForwardRequest:
         """Build the Forward RPC request for one attempt, including any text already streamed that the worker should continue."""

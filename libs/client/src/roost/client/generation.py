@@ -20,10 +20,8 @@ from roost.client.codec import (
 from roost.client.failover_check import FailoverCheck
 from roost.client.forwarding import Forward, chunk_from_wire
 from roost.client.results import Accepted, Completed, Decision, Event, Progress, Scheduled, Token
-from roost.client.transport.channels import CannotConnect, ChannelCache, connect
+from roost.client.transport.channels import CannotConnect
 from roost.client.transport.cluster_caller import (
-    DIAGNOSIS_S,
-    accepts_connections,
     describe_transport_error,
     has_details,
     is_token_rejected,
@@ -32,8 +30,9 @@ from roost.client.transport.cluster_caller import (
 from roost.client.transport.deadline_timer import DeadlineTimer
 from roost.client.transport.schedule_stream import PendingSchedule
 from roost.client.transport.targets import Target
+from roost.client.transport.worker_channels import WorkerChannels
 from roost.cluster.errors import RoostError
-from roost.flow.config import REACH_TIMEOUT_S
+from roost.cluster.mobility import Mobility
 from roost.flow.effects import CallScheduler, CallWorker, Continue, Effect, Emit, Fail, Pause
 from roost.flow.errors import is_deadline_miss
 from roost.flow.events import FlowEvent, WorkerLost, WorkerRejected
@@ -43,17 +42,17 @@ from roost.flow.worker_failures import FailureKind, failure_kind_of
 from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk
 from roost.service.errors import RemoteError, from_rpc_error, retry_after_s
-from roost.service.rpc.tls_diagnosis import diagnose_tls
+from roost.service.rpc.channels import HEARTBEATS_KEY
 from roost.v1 import worker_pb2
 
 GRACE_S = 0.5  # added to the gRPC deadline, so that the flow's own timer fires first
 LAG_S: Final = 0.1  # a timer this late means that this process was paused, not that the peer was silent
-SLOW_HANDSHAKE_S: Final = 1.0  # a connection that fails sooner was refused, not slow
-CONNECT_POLL_S: Final = 0.05
 END_TIMEOUT_S = 1.0  # how long a worker gets to end the call after its completion message
 
 _GENERATE: Final = "/roost.v1.Worker/Generate"
 _FORWARD: Final = "/roost.v1.Worker/Forward"
+_WITH_HEARTBEATS: Final = ((HEARTBEATS_KEY, "1"),)
+_MOBILITIES: Final = {each.value: each for each in Mobility}
 
 GenerateCall = grpc.aio.UnaryStreamCall[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse]
 StartSchedule = Callable[[CallScheduler[Target]], PendingSchedule]
@@ -88,8 +87,13 @@ class WorkerCall:
     """One Generate or Forward RPC to a worker, exposed as a stream of events for the request's retry and failover logic."""
 
     def __init__(
-        self, channels: ChannelCache, call: CallWorker[Decision], request: worker_pb2.GenerateRequest | worker_pb2.ForwardRequest
+        self,
+        flow: Flow[Target, Decision],
+        channels: WorkerChannels,
+        call: CallWorker[Decision],
+        request: worker_pb2.GenerateRequest | worker_pb2.ForwardRequest,
     ) -> None:
+        self._flow = flow
         self._channels = channels
         self._call = call
         self._address = call.decision.worker_address
@@ -100,67 +104,46 @@ class WorkerCall:
         if not self._address:
             yield WorkerLost("it has no advertised address")
             return
-        async with self._channels.lease(self._address) as channel:
-            call: GenerateCall | None = None
-            response: object = None
-            token = self._channels.token_version()
-            try:
-                await self._connect(channel)
-                call = self._start(channel)
-                response = await call.read()
-                while isinstance(response, worker_pb2.GenerateResponse):
-                    step = _decode_event(response)
-                    if type(step) is Completed:
-                        if not call.done():
-                            await _wait_for_end(call)
-                        yield step
-                        return
-                    if step is not None:
-                        yield step
-                    response = await call.read()
-                yield WorkerLost("it ended the call without a completion")
-            except CannotConnect as error:
-                self._channels.forget(self._address)
-                yield WorkerLost(await self._describe(error))
-            except grpc.aio.AioRpcError as error:
-                if is_transport_failure(error) and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
-                    self._channels.forget(self._address)
-                may_be_rotated = is_token_rejected(error) and (response is not None or token != self._channels.token_version())
-                yield WorkerLost("the token that opened the call was revoked") if may_be_rotated else event_from_error(error)
-            finally:
-                if call is not None:
-                    call.cancel()
+        channels, worker_id = self._channels, self._call.decision.worker_id
+        call: GenerateCall | None = None
+        response: object = None
+        token = channels.direct.token_version()
+        try:
+            async with channels.lease(worker_id, self._address) as channel:
+                try:
+                    call = self._start(channel)
+                    while isinstance(response := await call.read(), worker_pb2.GenerateResponse):
+                        if response.mobility:
+                            self._flow.mobility = _MOBILITIES.get(response.mobility, Mobility.NONE)
+                        step = _decode_event(response)
+                        if type(step) is Completed:
+                            if not call.done():
+                                await _wait_for_end(call)
+                            yield step
+                            return
+                        if step is not None:
+                            yield step
+                    yield WorkerLost("it ended the call without a completion")
+                except grpc.aio.AioRpcError as error:
+                    self._doubt_connection(error)
+                    may_be_rotated = is_token_rejected(error) and (response is not None or token != channels.direct.token_version())
+                    yield WorkerLost("the token that opened the call was revoked") if may_be_rotated else event_from_error(error)
+                finally:
+                    if call is not None:
+                        call.cancel()
+        except CannotConnect as error:
+            yield WorkerLost(str(error))
+
+    def _doubt_connection(self, error: grpc.aio.AioRpcError) -> None:
+        if is_transport_failure(error) and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
+            self._channels.doubt(self._call.decision.worker_id, self._address)
 
     def _start(self, channel: grpc.aio.Channel) -> GenerateCall:
         """Start the RPC directly on the channel. Creating a gRPC stub would be slower: it builds a callable for every service method."""
         request = self._request
         method = _FORWARD if isinstance(request, worker_pb2.ForwardRequest) else _GENERATE
         start = channel.unary_stream(method, type(request).SerializeToString, worker_pb2.GenerateResponse.FromString)
-        return cast("GenerateCall", start(request, timeout=self._call.timeout_s + GRACE_S))
-
-    async def _describe(self, error: CannotConnect) -> str:
-        """Describe a failed connection to the worker, including a certificate problem if that is the cause."""
-        mismatch, (host, _, port) = "", self._address.rpartition(":")
-        if self._channels.tls is not None and not error.is_timeout and port.isdecimal():
-            mismatch = await diagnose_tls(host.strip("[]"), int(port), self._channels.tls, DIAGNOSIS_S)
-        return f"{self._address} {error}{mismatch and ': '}{mismatch}"
-
-    async def _connect(self, channel: grpc.aio.Channel) -> None:
-        """Connect to the worker. Keep waiting for a slow gRPC handshake as long as the port accepts connections. Raises CannotConnect."""
-        clock = asyncio.get_running_loop().time
-        began_at = clock()
-        try:
-            await connect(channel, REACH_TIMEOUT_S)
-        except CannotConnect:
-            if clock() - began_at < SLOW_HANDSHAKE_S:
-                raise
-            while await accepts_connections(self._address):
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(REACH_TIMEOUT_S):
-                        while channel.get_state(try_to_connect=True) is not grpc.ChannelConnectivity.READY:  # noqa: ASYNC110 - no event
-                            await asyncio.sleep(CONNECT_POLL_S)
-                        return
-            raise
+        return cast("GenerateCall", start(request, timeout=self._call.timeout_s + GRACE_S, metadata=_WITH_HEARTBEATS))
 
 
 def _decode_event(response: worker_pb2.GenerateResponse) -> Accepted | Started | Progress | Token | HttpChunk | Completed | None:  # noqa: PLR0911
@@ -194,7 +177,7 @@ class GenerationRun:
         self,
         flow: Flow[Target, Decision],
         start_schedule: StartSchedule,
-        channels: ChannelCache,
+        channels: WorkerChannels,
         on_pause: Callable[[Pause], None],
         forward: Forward | None = None,
     ) -> None:
@@ -275,7 +258,8 @@ class GenerationRun:
             case CallWorker(decision):
                 self.decision = decision
                 _write_attempt(request, effect)
-                return WorkerCall(self._channels, effect, request if self._forward is None else self._forward.to_wire(request)).events()
+                wire = request if self._forward is None else self._forward.to_wire(request)
+                return WorkerCall(self._flow, self._channels, effect, wire).events()
             case Fail(error):
                 raise error
             case Pause():

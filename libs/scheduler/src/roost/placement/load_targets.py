@@ -6,11 +6,12 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from roost.cluster.errors import InvalidField, ModelLoadFailed, ModelTooLarge, NoWorkers
+from roost.cluster.errors import InvalidField, ModelLoadFailed, ModelTooLarge, NoWorkers, WorkerUnreachable
 from roost.cluster.models.replica_names import model_of, number_of, numbered
 from roost.cluster.models.replicas import by_replica, replicas_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.names import check_model_name, check_worker_name
+from roost.cluster.reach import REMEDY
 from roost.cluster.tracking.stored_models import has_adapter_loaded, names_in, tier_on, with_sleepers_evicted
 from roost.cluster.tracking.worker_memory import (
     empty_memory,
@@ -64,10 +65,12 @@ def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[st
     A LoRA adapter goes where its base model would, among the workers that offer the adapter.
 
     `reserved(worker)` returns how many requests are on their way to the worker; `can_reach(worker)` returns whether it can be sent
-    commands. Raises UnknownModel, UnknownWorker, ModelTooLarge, ModelLoadFailed or NoWorkers.
+    commands. Raises UnknownModel, UnknownWorker, ModelTooLarge, ModelLoadFailed, NoWorkers or WorkerUnreachable.
     """
     view.check_known(request.model)
     base = view.base_of(request.model)
+    if request.worker_id and (problem := view.entry(request.worker_id).state.reach_problem):
+        raise WorkerUnreachable(request.worker_id, f"{problem}; {REMEDY}")
     if request.worker_id and request.replicas == 1:
         return _single_target(view.entry(request.worker_id), request, base)
     available = [entry for entry in _allowed(view, request) if entry.is_available and not view.is_imitated_on(entry, request.model)]

@@ -10,7 +10,7 @@ from roost.cluster.gpu_status import GPU_LOST, lost_gpu_error
 from roost.cluster.models.replica_names import model_of
 from roost.cluster.tracking.worker_memory import holding_of, too_large_for
 from roost.cluster.view import ClusterView, WorkerEntry
-from roost.cluster.worker_state import Liveness
+from roost.cluster.worker_state import Liveness, WorkerState
 from roost.placement.request import PlacementRequest
 from roost.placement.state.failures import SkippedWorker, earliest_retry_s
 from roost.placement.state.fleet import Fleet
@@ -58,9 +58,11 @@ def rejection_for(
         return lost_gpu_rejection(view, unable, request.model) or small[0]
     counts = view.counts()
     short = excluded.intersection(request.lacking_adapter, fleet.contexts.of(request.model).shorter)
+    unreachable = _unreachable(view)
     causes = {
         "dead": counts[Liveness.DEAD],
-        "suspect": counts[Liveness.SUSPECT],
+        "suspect": counts[Liveness.SUSPECT] - len(unreachable),
+        f"unreachable ({unreachable[0].node_id}: {unreachable[0].reach_problem})" if unreachable else "unreachable": len(unreachable),
         "draining": len(fleet.draining()),
         "excluded": len(excluded - request.lacking_adapter),
         "with too short a context": len(short),
@@ -83,6 +85,13 @@ def rejection_for(
         return NoWorkers(why)
     is_final = not pinned and not _could_be_loaded(view, request)
     return _in_backoff(request.model, skipped, why, now, names_worker=known > 1, is_final=is_final)
+
+
+def _unreachable(view: ClusterView) -> list[WorkerState]:
+    """Return the workers that report, but that no gateway can call."""
+    if not view.counts()[Liveness.SUSPECT]:
+        return []
+    return [each.state for each in view.entries.values() if each.liveness is Liveness.SUSPECT and each.state.reach_problem]
 
 
 def _name_pins(view: ClusterView, fleet: Fleet, entries: Iterable[WorkerEntry], model: str) -> str:

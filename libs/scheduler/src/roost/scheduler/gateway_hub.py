@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import AsyncIterable, Callable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from roost.cluster.errors import InvalidField, NoCapacity, TenantLimit
 from roost.service.auth.tenants import TenantUsage
@@ -22,7 +22,7 @@ from roost.service.rpc.server import ServiceBinding
 from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import gateway_hub_pb2_grpc, scheduler_pb2
-from roost.v1.gateway_hub_pb2 import GatewayRoster, LinkRequest, LinkResponse, TenantClaim
+from roost.v1.gateway_hub_pb2 import GatewayRoster, LinkRequest, LinkResponse, TenantClaim, WorkerProbe
 
 MAX_GATEWAYS: Final = 256
 MAX_SLOTS: Final = 100_000  # of one gateway: the highest --max-requests
@@ -32,6 +32,18 @@ HEARTBEAT_S: Final = 1.0
 MAX_MISSED_HEARTBEATS: Final = 10
 
 
+class WorkerProbes(Protocol):
+    """Has the linked gateways check that they can call the workers."""
+
+    def add_gateway(self, name: str, send: Callable[[WorkerProbe], None] | None) -> None: ...
+
+    def remove_gateway(self, name: str) -> None: ...
+
+    def record(self, gateway: str, result: WorkerProbe) -> None: ...
+
+    def remind(self, gateway: str) -> None: ...
+
+
 @dataclass(slots=True)
 class _LinkedGateway:
     name: str
@@ -39,11 +51,22 @@ class _LinkedGateway:
     slots: dict[int, tuple[str, bool]] = field(default_factory=dict)  # each one's tenant, and whether it is background work
     missed_heartbeats: int = 0
 
+    def ask_for_probe(self, probe: WorkerProbe) -> None:
+        self.outbox.offer(LinkResponse(probe=probe))
+
 
 class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
     """Serves gateways' links. `sidecars` lists a given number of them, the first by name. Only a coordinator counts requests."""
 
-    def __init__(self, stop: StopSignal, sidecars: Callable[[int], scheduler_pb2.Sidecars], *, is_coordinator: bool = False) -> None:
+    def __init__(
+        self,
+        stop: StopSignal,
+        sidecars: Callable[[int], scheduler_pb2.Sidecars],
+        *,
+        is_coordinator: bool = False,
+        probes: WorkerProbes | None = None,
+    ) -> None:
+        self._probes = probes
         self._stop = stop
         self._sidecars = sidecars
         self._epoch = time.time_ns() if is_coordinator else 0
@@ -60,6 +83,8 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
         gateway = self._join(first.hello)
         try:
             get_logger().info("gateway_linked", peer=context.peer())
+            if self._probes is not None:
+                self._probes.add_gateway(gateway.name, gateway.ask_for_probe if first.can_probe else None)
             async with stream_tasks() as tasks:
                 write = await open_writer(context)
                 tasks.create_task(gateway.outbox.send_all(write))
@@ -81,6 +106,8 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
 
     def _leave(self, gateway: _LinkedGateway) -> None:
         del self._gateways[gateway.name]
+        if self._probes is not None:
+            self._probes.remove_gateway(gateway.name)
         for slot in list(gateway.slots):
             self._release(gateway, slot)
         if not self._stop.is_set:  # otherwise the hub leaves, not the gateway
@@ -100,6 +127,8 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
             await asyncio.sleep(HEARTBEAT_S)
             gateway.missed_heartbeats += 1
             gateway.outbox.offer(self._roster())
+            if self._probes is not None:
+                self._probes.remind(gateway.name)
         raise PeerGone
 
     def _handle(self, gateway: _LinkedGateway, message: LinkRequest) -> None:
@@ -115,6 +144,8 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
         elif kind == "claim":
             refusal = self._claim(gateway, message.claim)
             gateway.outbox.offer(LinkResponse(call=message.call, refusal=refusal))
+        elif kind == "probed" and self._probes is not None:
+            self._probes.record(gateway.name, message.probed)
         elif kind == "release":
             self._release(gateway, message.release)
             gateway.outbox.offer(LinkResponse(call=message.call))

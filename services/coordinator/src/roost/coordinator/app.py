@@ -24,10 +24,13 @@ from roost.coordinator.admin.records_servicer import RecordsServicer
 from roost.coordinator.admin.servicer import ConfigServicer
 from roost.coordinator.admin.uploads import Uploads
 from roost.coordinator.connections import Connections, Welcome
+from roost.coordinator.dial_requests import DialRequests
 from roost.coordinator.lease.election import Election
 from roost.coordinator.lease.kubernetes import LeaseElection, in_cluster_api_server
 from roost.coordinator.lease.leadership import Leadership
 from roost.coordinator.metrics import CoordinatorMetrics
+from roost.coordinator.reachability import Reachability
+from roost.coordinator.relay import Relay
 from roost.coordinator.servicer import CoordinatorServicer
 from roost.coordinator.settings import CoordinatorSettings
 from roost.coordinator.shadow_decisions import ShadowDecisions
@@ -112,6 +115,7 @@ async def coordinator(
             tls=settings.tls,
             access=replace(settings.access, has_tenants=settings.tenants is not None, identifies_all=database is not None),
             front=settings.front,
+            on_dial_in=None if parts.relay is None else parts.relay.accept,
         )
         async with asyncio.TaskGroup() as tasks, listening as server:
             elections = _elections(settings, parts.leadership, server.port)
@@ -175,6 +179,7 @@ class _Parts:
     config: ClusterConfig
     admin: ConfigServicer
     records: RecordsServicer
+    relay: Relay | None
 
 
 def _build(  # noqa: PLR0913 - the parts of a coordinator
@@ -242,18 +247,34 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
     )
     first_sidecars = partial(_first_sidecars, sidecars)
     scheduler = SchedulerServicer(api, plane=scheduler_pb2.PLANE_CENTRAL, spans=spans, sidecars=first_sidecars)
-    operator = CoordinatorServicer(events, connections, operations, sidecars, command_timeout_s=settings.command_timeout_s)
+    reachability = Reachability()
+    relay = Relay() if settings.front == "native" and settings.access.has_certificates else None
+    dial_requests = DialRequests(reachability, relay, settings.access.trust_domain)
+    operator = CoordinatorServicer(
+        events, connections, operations, sidecars, dial_requests=dial_requests, command_timeout_s=settings.command_timeout_s
+    )
     services = (
         ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
         ServiceBinding("roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator, server)),
         ServiceBinding("roost.v1.Admin", lambda server: admin_pb2_grpc.add_AdminServicer_to_server(admin, server)),
         ServiceBinding("roost.v1.Records", lambda server: records_pb2_grpc.add_RecordsServicer_to_server(records, server)),
-        GatewayHub(stop, first_sidecars, is_coordinator=True).binding,
+        GatewayHub(stop, first_sidecars, is_coordinator=True, probes=reachability).binding,
     )
     console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL, metrics)
     shadow_decisions = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
     return _Parts(
-        events, streams, dispatcher, services, catalogue, leadership, console_source, shadow_decisions, cluster_config, admin, records
+        events,
+        streams,
+        dispatcher,
+        services,
+        catalogue,
+        leadership,
+        console_source,
+        shadow_decisions,
+        cluster_config,
+        admin,
+        records,
+        relay,
     )
 
 

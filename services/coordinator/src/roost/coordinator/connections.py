@@ -7,6 +7,7 @@ not affect the worker's liveness.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -41,8 +42,10 @@ class Connections:
         self._welcome = welcome
         self._stop = stop
 
-    async def serve(self, messages: Incoming[WorkerMessage], write: Write[MessageToWorker]) -> None:
-        """Serve one stream until the worker closes it.
+    async def serve(
+        self, messages: Incoming[WorkerMessage], write: Write[MessageToWorker], on_open: Callable[[], None] = lambda: None
+    ) -> None:
+        """Serve one stream until the worker closes it. `on_open` is called once it has replaced the worker's last stream.
 
         Raises, possibly in an ExceptionGroup: InvalidField (bad message), NoCapacity (too many workers), WorkerSuperseded (a newer stream
         exists), WorkerUnreachable (no reports) or ServerStopping.
@@ -50,12 +53,15 @@ class Connections:
         with self._events.metrics.counting_superseded():
             first = await first_report(messages)
             if first is not None:
-                await self._serve(first, messages, write)
+                await self._serve(first, messages, write, on_open)
 
-    async def _serve(self, first: WorkerState, messages: Incoming[WorkerMessage], write: Write[MessageToWorker]) -> None:
+    async def _serve(
+        self, first: WorkerState, messages: Incoming[WorkerMessage], write: Write[MessageToWorker], on_open: Callable[[], None]
+    ) -> None:
         number = self._streams.next_number()
         self._events.report(first, is_streamed=True, stream=number)
         stream = self._streams.open(first.node_id, first.epoch, number)
+        on_open()
         is_clean_close = False
 
         def report(state: WorkerState) -> None:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterable
+from contextlib import closing
 from functools import partial
 
 from grpc import aio
 
 from roost.cluster.errors import InvalidField
 from roost.coordinator.connections import Connections, MessageToWorker, Welcome
+from roost.coordinator.dial_requests import DialRequests, WorkerReach
+from roost.coordinator.reachability import Reachability
 from roost.coordinator.worker_events import WorkerEvents
 from roost.scheduler.admin.codec import command_to_wire, result_from_wire
 from roost.scheduler.admin.operations import Operations
-from roost.scheduler.admin.servicer import AdminServicer
+from roost.scheduler.admin.servicer import AdminServicer, DialOutContext
 from roost.scheduler.admin.streams import WorkerMessage
 from roost.scheduler.sidecars import Sidecars
 from roost.service.auth.callers import check_worker_identity
@@ -32,12 +35,20 @@ class CoordinatorServicer(AdminServicer):
     """Serves the coordinator's worker reporting and admin RPCs. `command_timeout_s` limits worker commands if a call has no deadline."""
 
     def __init__(
-        self, events: WorkerEvents, connections: Connections, operations: Operations, sidecars: Sidecars, *, command_timeout_s: float
+        self,
+        events: WorkerEvents,
+        connections: Connections,
+        operations: Operations,
+        sidecars: Sidecars,
+        *,
+        dial_requests: DialRequests | None = None,
+        command_timeout_s: float,
     ) -> None:
         super().__init__(operations, command_timeout_s=command_timeout_s)
         self._events = events
         self._connections = connections
         self._sidecars = sidecars
+        self._dial_requests = dial_requests or DialRequests(Reachability(), None, "")
 
     async def Connect(  # type: ignore[override]  # a coroutine, not a generator: see `streams`
         self, request_iterator: AsyncIterable[coordinator_pb2.ConnectRequest], context: ConnectContext
@@ -47,7 +58,12 @@ class CoordinatorServicer(AdminServicer):
         async def write(message: MessageToWorker) -> None:
             await send(_encode_message(message))
 
-        await self._connections.serve(Incoming(request_iterator, partial(self._read_message, ReportReader())), write)
+        with closing(WorkerReach(self._dial_requests, send)) as reach:
+            messages = Incoming(request_iterator, partial(self._read_message, ReportReader(), reach))
+            await self._connections.serve(messages, write, reach.open)
+
+    async def DialOut(self, request: coordinator_pb2.DialOutRequest, context: DialOutContext) -> coordinator_pb2.DialOutResponse:
+        return self._dial_requests.ask(request, context.peer())
 
     @eager
     async def ReportLoad(self, request: coordinator_pb2.ReportLoadRequest, context: ReportContext) -> coordinator_pb2.ReportLoadResponse:
@@ -59,8 +75,9 @@ class CoordinatorServicer(AdminServicer):
         check_worker_identity(state.node_id)
         return coordinator_pb2.ReportLoadResponse(accepted=self._events.report(state, is_streamed=False))
 
-    def _read_message(self, reports: ReportReader, request: coordinator_pb2.ConnectRequest) -> WorkerMessage:
+    def _read_message(self, reports: ReportReader, reach: WorkerReach, request: coordinator_pb2.ConnectRequest) -> WorkerMessage:
         try:
+            reach.mark(request)
             message = _decode_message(request, reports)
             if request.sidecar_address:
                 check_address(request.sidecar_address, "sidecar_address")

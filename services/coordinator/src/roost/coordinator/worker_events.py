@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from roost.cluster.errors import WorkerSuperseded, WorkerUnreachable
+from roost.cluster.reach import REMEDY
 from roost.cluster.worker_state import WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.worker_streams import WorkerStreams
@@ -72,7 +73,8 @@ _EVENT_SUFFIXES: Final = {**{change: change.value for change in LivenessEffect},
 
 def _details(event: SchedulerInput, silent_s: float) -> dict[str, str | int | float]:
     if isinstance(event, Reported):
-        return {"epoch": event.state.epoch, "address": event.state.address}
+        problem = {"why": event.state.reach_problem, "fix": REMEDY} if event.state.reach_problem else {}
+        return {"epoch": event.state.epoch, "address": event.state.address, **problem}
     if isinstance(event, ReportTimeoutCheck):
         return {"silent_s": round(silent_s, 1)}
     return {"why": "its stream ended"} if isinstance(event, StreamLost) else {}

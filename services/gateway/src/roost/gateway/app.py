@@ -129,10 +129,11 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         metrics = GatewayMetrics(registry)
         reporter = RequestReporter(metrics, recorder, spans, settings.log_requests, time.monotonic)
         model_limits = ModelLimits(cluster_access.keys, models)
-        links = HubLinks([str(target) for target in parse_schedulers(settings.cluster)], settings.cluster_tls)
+        links = HubLinks([str(target) for target in parse_schedulers(settings.cluster)], settings.cluster_tls, client.worker_channels)
         tenant_limits = SharedLimits(cluster_access.tenants, links)
         responses = SharedResponses(ResponseStore(ResponseStoreLimits(), time.monotonic), links, settings.patience_s)
         await stack.enter_async_context(links.running(responses.answer, tenant_limits.follow_coordinator))
+        dialled = client.worker_channels.dialled if settings.front == "native" else None
         generations = Generations(client, limits, model_limits, reporter, tenant_limits=tenant_limits, clock=time.monotonic)
         requests, origins, running = OpenRequests(), AllowedOrigins(settings.origins), RunningRequests(generations)
         audit = Audit(settings.audit_log, get_logger())
@@ -162,9 +163,12 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
                 access=access,
                 front=settings.front,
                 interceptors=(TrackingInterceptor(requests),),
-                has_optional_tls=True,
+                is_for_applications=True,
+                on_dial_in=None if dialled is None else dialled.accept,
             )
         )
+        if dialled is not None:
+            dialled.port, dialled.trust_domain = rpc.port, settings.trust_domain
         await rpc.set_serving(True, LIVENESS, READINESS)
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)

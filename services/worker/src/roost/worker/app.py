@@ -7,7 +7,7 @@ import os
 import random
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
@@ -29,11 +29,12 @@ from roost.service.telemetry.metrics import ServiceMetrics
 from roost.service.telemetry.tracing import export_spans
 from roost.v1 import coordinator_pb2, gossip_pb2, worker_pb2, worker_pb2_grpc
 from roost.v1.records_pb2 import ModelEvent
-from roost.worker.control.advertised_address import advertised_address
+from roost.worker.control.advertised_address import advertised_address, follow_address
 from roost.worker.control.assembly import Surroundings, WorkerModels
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.cluster_models import ClusterEntries
 from roost.worker.control.commands import CommandHandler
+from roost.worker.control.dialler import Dialler
 from roost.worker.control.drain import finish_requests
 from roost.worker.control.entry_check import EntryCheck
 from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, SidecarStream, TermFence
@@ -156,7 +157,9 @@ async def _worker(
     )
     reporter.set_gpu_status(gpus.status)
     models.gpu_health.watch(lambda _: reporter.set_gpu_status(models.gpu_health.status))
-    links: Links = build_links(settings, runtime, reporter, metrics)
+    dialler = Dialler()
+    links: Links = build_links(settings, runtime, reporter, metrics, dialler)
+    dialler.is_superseded = lambda: any(link.is_superseded for link in links)
     kv_transfer = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
     store, conversations = models.conversations, models.conversation_transfer
     deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
@@ -185,14 +188,17 @@ async def _worker(
             models.reconciler.running(),
             _saving(store),
             listening as server,
+            aclosing(dialler),
             task_scope() as tasks,
         ):
             reporter.address = await asyncio.to_thread(advertised_address, settings, server.port)
+            dialler.server = server.native
             model_tasks = await models.start(tasks, reporter.address)
             link_tasks = [(link, tasks.create_task(link.run(), name="scheduler link")) for link in links]
             background = [
                 *model_tasks,
                 *([] if monitor is None else [tasks.create_task(monitor.run(), name="gpu")]),
+                tasks.create_task(follow_address(settings, reporter), name="address"),
                 tasks.create_task(keep_pinned(runtime), name="pins"),
                 tasks.create_task(deliveries.run(), name="deliveries"),
                 tasks.create_task(_update_gauges(reporter, runtime, store, metrics), name="gauges"),
@@ -228,6 +234,7 @@ def _build_server(settings: WorkerSettings, servicer: WorkerServicer, metrics: S
         lambda server: worker_pb2_grpc.add_WorkerServicer_to_server(servicer, server),
         large_methods=("Generate", "Forward"),
         max_message_bytes=MAX_FORWARD_BYTES,
+        heartbeat=worker_pb2.GenerateResponse(progress=worker_pb2.Progress()),
     )
     return rpc_server(
         host=settings.host,
@@ -240,7 +247,9 @@ def _build_server(settings: WorkerSettings, servicer: WorkerServicer, metrics: S
     )
 
 
-def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, metrics: WorkerMetrics) -> Links:
+def build_links(
+    settings: WorkerSettings, runtime: Runtime, reporter: Reporter, metrics: WorkerMetrics, dialler: Dialler | None = None
+) -> Links:
     """Create the worker's connection to each configured scheduler, for sending state reports and receiving commands. Does not connect."""
 
     def timing() -> LinkTiming:
@@ -252,7 +261,8 @@ def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, 
     for number, coordinator in enumerate(settings.coordinators, 1):
         outcomes = runtime.core.add_outcome_buffer() if links else runtime.core.outcomes
         peer, source = ReportPeer(coordinator, settings.coordinator_tls), ReportSource(runtime, reporter, outcomes)
-        stream = CoordinatorStream(CommandHandler(runtime, clock=time.monotonic), sidecar, term_fence, number)
+        dial_out = partial(dialler.handle, coordinator=coordinator) if dialler is not None and _can_dial_out(settings) else None
+        stream = CoordinatorStream(CommandHandler(runtime, clock=time.monotonic), sidecar, term_fence, number, dial_out)
         links.append(ReportLink(stream, peer, source, metrics, timing=timing()))
     if settings.sidecar:
         outcomes = runtime.core.add_outcome_buffer() if links else runtime.core.outcomes
@@ -261,6 +271,11 @@ def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, 
             ReportLink(SidecarStream(CommandHandler(runtime, clock=time.monotonic), sidecar), peer, source, metrics, timing=timing())
         )
     return tuple(links)
+
+
+def _can_dial_out(settings: WorkerSettings) -> bool:
+    """Return whether both ends of a connection are known by their certificates. Without that, a caller's address decides its role."""
+    return settings.front == "native" and settings.access.has_certificates and settings.token_file is None
 
 
 async def _shut_down(

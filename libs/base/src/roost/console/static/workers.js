@@ -15,7 +15,7 @@ export const drawWorkers = latest(
   },
 );
 
-function workerParts({ name, state, busy_slots: busy, slots, queued, device, gpu_remedy: remedy, pools }) {
+function workerParts({ name, state, busy_slots: busy, slots, queued, device, gpu_remedy: remedy, reach_remedy: unreachable, pools }) {
   const resume = state === "draining";
   const buttons = [
     action(resume ? "Resume" : "Drain", name, () => command(name, { resume })),
@@ -24,6 +24,7 @@ function workerParts({ name, state, busy_slots: busy, slots, queued, device, gpu
   return [
     make("h3", {}, name),
     make("p", { class: state === "live" ? "none" : "bad" }, `${state} · ${busy} of ${slots} slots in use · ${queued} queued`),
+    ...(unreachable ? [make("p", { class: "bad" }, unreachable)] : []),
     make("p", { class: remedy ? "bad" : "none" }, `Device: ${device}${remedy && `. To get it back: ${remedy}.`}`),
     make("div", { class: "actions" }, ...(state === "dead" ? [] : buttons)),
     make("div", { class: "pools" }, ...pools.map(poolBar)),

@@ -73,6 +73,13 @@ def caller_from_certificate(names: tuple[bytes, ...], trust_domain: str) -> Call
 
 
 @lru_cache(maxsize=4096)
+def worker_named_in(names: tuple[bytes, ...]) -> str:
+    """Return the worker that a certificate names, in any trust domain, or ""."""
+    identities = (_IDENTITY.fullmatch(name.decode("utf-8", "replace")) for name in names)
+    return next((unquote(each["name"]) for each in identities if each is not None and each["role"] == Role.WORKER.value), "")
+
+
+@lru_cache(maxsize=4096)
 def is_roleless(names: tuple[bytes, ...], trust_domain: str) -> bool:
     """Return whether a certificate makes no attempt to name a role, such as worker, in a `spiffe://DOMAIN/ROLE/NAME` URI.
 

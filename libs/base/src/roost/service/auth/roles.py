@@ -47,6 +47,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "DrainWorker": _OPERATING,
         "Plan": _OPERATING,
         "Forecast": _OPERATING,
+        "DialOut": _REQUESTING | {Role.MONITOR},  # the worker checks each call itself
     },
     "roost.v1.Admin": {
         "ListEntries": _READING,

@@ -84,6 +84,19 @@ def reachable_host(host: str, *, towards: Iterable[tuple[str, int]] = (), by_nam
     return next(found, loopback)
 
 
+def is_lost(host: str) -> bool:
+    """Return whether `host` is an IP address that this machine does not have. It is False for a name."""
+    try:
+        ipaddress.ip_address(host)
+        with socket.socket(family_of(host), socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except ValueError:
+        return False
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
+
+
 def _resolves_externally(name: str) -> bool:
     """Return whether `name` resolves to non-loopback addresses only. Debian maps a machine's own name to loopback."""
     try:

@@ -11,7 +11,14 @@ import grpc
 
 from roost.service.process.addresses import join
 from roost.service.process.startup import PortTaken
-from roost.service.rpc.channels import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES, keepalive_options
+from roost.service.rpc.channels import (
+    APPLICATION_KEEPALIVE_S,
+    KEEPALIVE_S,
+    MAX_HEADERS_BYTES,
+    MAX_MESSAGE_BYTES,
+    SERVER_KEEPALIVE_TIMEOUT_S,
+    keepalive_options,
+)
 from roost.service.rpc.interceptors import WrappingInterceptor
 from roost.service.rpc.server_tls import server_credentials
 from roost.service.tls import TlsFiles
@@ -30,7 +37,7 @@ SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.max_metadata_size", MAX_HEADERS_BYTES),  # above this soft limit gRPC rejects calls at random
     ("grpc.absolute_max_metadata_size", MAX_HEADERS_BYTES),
     ("grpc.http2.min_ping_interval_without_data_ms", round(MIN_PING_INTERVAL_S * 1000)),
-    *keepalive_options(KEEPALIVE_S, KEEPALIVE_TIMEOUT_S),  # ends a dead client's streams within 25 s
+    *keepalive_options(KEEPALIVE_S, SERVER_KEEPALIVE_TIMEOUT_S),  # ends a dead client's streams within 40 s
 )
 
 
@@ -60,12 +67,15 @@ class Listener(Protocol):
 class GrpcListener:
     """A `Listener` backed by grpcio's server."""
 
-    def __init__(self, interceptors: Sequence[WrappingInterceptor], *, max_message_bytes: int, shares_port: bool) -> None:
-        """Create the server with `interceptors`, outermost first. `shares_port` lets identical processes listen on the same port."""
+    def __init__(
+        self, interceptors: Sequence[WrappingInterceptor], *, max_message_bytes: int, shares_port: bool, is_for_applications: bool = False
+    ) -> None:
+        """Create the server with `interceptors`, outermost first. See `rpc_server` for the options."""
         overrides = {
             "grpc.max_receive_message_length": max_message_bytes,
             "grpc.max_send_message_length": -1,  # a batch of embeddings is far larger than its request
             "grpc.so_reuseport": int(shares_port),
+            "grpc.keepalive_time_ms": round(1000 * (APPLICATION_KEEPALIVE_S if is_for_applications else KEEPALIVE_S)),
         }
         self.registry = grpc.aio.server(interceptors=interceptors, options=tuple((dict(SERVER_OPTIONS) | overrides).items()))
         self._draining: asyncio.Task[None] | None = None

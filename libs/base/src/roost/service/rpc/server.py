@@ -16,11 +16,13 @@ from roost.service.auth.guard import GRPCIO_CREDENTIALS, AccessConfig, Credentia
 from roost.service.auth.trusted_network import NetworkFilter
 from roost.service.process.addresses import check_free
 from roost.service.rpc.channels import MAX_MESSAGE_BYTES, MAX_REPORT_BYTES
+from roost.service.rpc.first_bytes import OnDialIn
 from roost.service.rpc.h2.server.call import NATIVE_CREDENTIALS
 from roost.service.rpc.h2.server.listener import NativeListener
 from roost.service.rpc.interceptors import ErrorInterceptor, MetricsInterceptor, WrappingInterceptor
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front, GrpcListener, Listener
-from roost.service.rpc.receive_limit import ReceiveLimiter, ReceiveLimitInterceptor
+from roost.service.rpc.receive_interceptor import ReceiveLimitInterceptor
+from roost.service.rpc.receive_limit import ReceiveLimiter
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GrpcMetrics
 from roost.service.tls import TlsFiles
@@ -39,12 +41,14 @@ class ServiceBinding:
     """A gRPC service to register: its full name, and a function that adds its servicer to a server.
 
     `large_methods` names the methods whose requests may have several MB. Without any, messages are limited to MAX_REPORT_BYTES.
+    `heartbeat` is a response that those methods send while their request is arriving.
     """
 
     name: str
     add: Callable[[grpc.aio.Server], None]
     large_methods: tuple[str, ...] = ()
     max_message_bytes: int = MAX_MESSAGE_BYTES
+    heartbeat: object = None
 
 
 class _HealthServicer(health_aio.HealthServicer):
@@ -63,6 +67,7 @@ class RpcServer:
         self._health = health
         self._names = tuple(names)
         self.port = port
+        self.native = listener if isinstance(listener, NativeListener) else None  # only that serves connections that it has not accepted
 
     async def set_serving(self, is_serving: bool, *names: str) -> None:  # noqa: FBT001 - reads as a sentence
         """Set the health status of the named services. Without names, set it for all services and the server itself."""
@@ -99,13 +104,15 @@ async def rpc_server(  # noqa: PLR0913  # all are keyword-only options
     access: AccessConfig | None = None,
     front: Front = DEFAULT_FRONT,
     interceptors: Sequence[WrappingInterceptor] = (),
-    has_optional_tls: bool = False,
+    is_for_applications: bool = False,
+    on_dial_in: OnDialIn | None = None,
 ) -> AsyncIterator[RpcServer]:
     """Run a gRPC server that reports SERVING for the duration of the block. Port 0 picks a free port; see `RpcServer.port`.
 
     `shares_port` lets several processes listen on the port (SO_REUSEPORT). `access` configures authentication; None means none. `front`
-    selects the server implementation. `interceptors` run after authorization, outermost first. With `has_optional_tls`, the native
-    server without `tls` also accepts TLS connections, using a self-signed certificate.
+    selects the server implementation. `interceptors` run after authorization, outermost first. A server that
+    `is_for_applications` tolerates callers that stop reading, and the native one without `tls` also accepts TLS connections, using a
+    self-signed certificate. The native server passes connections that start with the greeting of `dial_out` to `on_dial_in`.
 
     Raises PortTaken if the address cannot be bound, and CannotStart if a TLS or tokens file cannot be read.
     """
@@ -122,7 +129,7 @@ async def rpc_server(  # noqa: PLR0913  # all are keyword-only options
         guard,
         *interceptors,
     )
-    listener = _create_listener(front, chain, services, shares_port=shares_port, has_optional_tls=has_optional_tls)
+    listener = _create_listener(front, chain, services, on_dial_in, shares_port=shares_port, is_for_applications=is_for_applications)
     health = _HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(health, listener.registry)
     for service in services:
@@ -140,22 +147,30 @@ async def rpc_server(  # noqa: PLR0913  # all are keyword-only options
 
 
 def _create_listener(
-    front: Front, chain: Sequence[WrappingInterceptor], services: Sequence[ServiceBinding], *, shares_port: bool, has_optional_tls: bool
+    front: Front,
+    chain: Sequence[WrappingInterceptor],
+    services: Sequence[ServiceBinding],
+    on_dial_in: OnDialIn | None,
+    *,
+    shares_port: bool,
+    is_for_applications: bool,
 ) -> Listener:
-    large_methods = [f"/{service.name}/{method}" for service in services for method in service.large_methods]
+    large_methods = {f"/{service.name}/{method}": service.heartbeat for service in services for method in service.large_methods}
     max_message_bytes = max(service.max_message_bytes for service in services) if large_methods else MAX_REPORT_BYTES
     if front == "native":
         return NativeListener(
-            (*chain, ReceiveLimitInterceptor(None, large_methods)),
+            (*chain, ReceiveLimitInterceptor(None, large_methods, heartbeats=large_methods)),
             max_message_bytes=max_message_bytes,
             shares_port=shares_port,
-            has_optional_tls=has_optional_tls,
+            is_for_applications=is_for_applications,
+            on_dial_in=on_dial_in,
         )
     others = ReceiveLimiter() if large_methods else None  # a separate limiter, so health checks do not queue behind prompts
     return GrpcListener(
-        (*chain, ReceiveLimitInterceptor(ReceiveLimiter(), large_methods, others)),
+        (*chain, ReceiveLimitInterceptor(ReceiveLimiter(), large_methods, others, large_methods)),
         max_message_bytes=max_message_bytes,
         shares_port=shares_port,
+        is_for_applications=is_for_applications,
     )
 
 

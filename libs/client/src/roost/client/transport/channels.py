@@ -25,6 +25,10 @@ class CannotConnect(Exception):
         self.is_timeout = is_timeout
 
 
+class NotAsked(CannotConnect):
+    """No coordinator has asked a worker to dial out."""
+
+
 async def connect(channel: grpc.aio.Channel, timeout_s: float) -> None:
     """Wait until the channel is connected. Raises CannotConnect after 1 failed attempt, whereas a gRPC call would retry."""
     try:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-from roost.cluster.errors import CommandFailed, InvalidField, NoCapacity, NoWorkers, RoostError, WorkerUnreachable
+from roost.cluster.errors import CommandFailed, InvalidField, NoCapacity, NoWorkers, RoostError, UnknownModel, WorkerUnreachable
 from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.names import check_model_name, check_worker_name
@@ -197,8 +197,22 @@ class Operations:
     async def _send(self, worker_id: str, action: Action, timeout_s: float) -> OperationResult:
         result = await self._router.command(worker_id, action, timeout_s)
         if result.code:
-            raise CommandFailed(worker_id, result.code, result.reason, result.message)
+            is_missing = result.reason == UnknownModel.reason
+            elsewhere = self._where_else(model_of(action.model), worker_id) if is_missing and isinstance(action, LoadModel) else ""
+            raise CommandFailed(worker_id, result.code, result.reason, elsewhere or result.message)
         return OperationResult(worker_id, result.elapsed_s, unfinished=result.unfinished)
+
+    def _where_else(self, model: str, worker_id: str) -> str:
+        """Say which other worker has a model of its own, and how to share it. Return "" if none has."""
+        view = self._scheduler.view
+        listed = [(name, view.model_on(entry, model)) for name, entry in view.entries.items() if entry.catalogue is not None]
+        holders = [name for name, known in listed if known is not None and name != worker_id]
+        if not holders or any(name == worker_id and known is not None for name, known in listed):
+            return ""
+        return (
+            f"{model} is only in the folder or models file of {min(holders)}, and such models are not copied; "
+            f"for every worker to serve it, run `roost models add {model} --cluster --source FILE` where its file is"
+        )
 
     def _log_outcome(self, worker_id: str, action: Action, outcome: OperationResult | RoostError) -> None:
         if isinstance(outcome, RoostError):

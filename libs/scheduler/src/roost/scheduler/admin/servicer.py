@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import grpc
 from grpc import aio
 
 from roost.scheduler.admin.codec import drain_from_wire, forecast_to_wire, load_request_from_wire, outcomes_to_wire, planned_to_wire
@@ -13,6 +14,7 @@ LoadContext = aio.ServicerContext[coordinator_pb2.LoadModelRequest, coordinator_
 UnloadContext = aio.ServicerContext[coordinator_pb2.UnloadModelRequest, coordinator_pb2.UnloadModelResponse]
 DrainContext = aio.ServicerContext[coordinator_pb2.DrainWorkerRequest, coordinator_pb2.DrainWorkerResponse]
 
+DialOutContext = aio.ServicerContext[coordinator_pb2.DialOutRequest, coordinator_pb2.DialOutResponse]
 PlanContext = aio.ServicerContext[coordinator_pb2.PlanRequest, coordinator_pb2.PlanResponse]
 ForecastContext = aio.ServicerContext[coordinator_pb2.ForecastRequest, coordinator_pb2.ForecastResponse]
 
@@ -41,6 +43,10 @@ class AdminServicer(coordinator_pb2_grpc.CoordinatorServicer):
         timeout_s = self._timeout_s(context.time_remaining())
         unfinished = await self._operations.drain(request.worker_id, drain_from_wire(request), timeout_s)
         return coordinator_pb2.DrainWorkerResponse(unfinished=unfinished)
+
+    async def DialOut(self, request: coordinator_pb2.DialOutRequest, context: DialOutContext) -> coordinator_pb2.DialOutResponse:
+        del request
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "only a coordinator can ask a worker to dial out")
 
     async def Plan(self, request: coordinator_pb2.PlanRequest, context: PlanContext) -> coordinator_pb2.PlanResponse:
         timeout_s = self._timeout_s(context.time_remaining())

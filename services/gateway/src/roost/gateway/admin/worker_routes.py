@@ -18,6 +18,7 @@ from roost.cluster.models.replica_names import number_of
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.models.sources import hub_file, hub_source
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.reach import REMEDY
 from roost.cluster.worker_state import Liveness, WorkerState
 from roost.console.admin_relay import AdminCall
 from roost.console.view_model import natural_key
@@ -133,5 +134,7 @@ def _worker_json(worker: WorkerSnapshot) -> Json:
         "queued": state.queue_depth,
         "device": describe_device(GpuStatus(state.gpu_state, state.gpu_names, state.gpu_problem)),
         "gpu_remedy": remedy_for(state.gpu_problem) if state.gpu_state == GPU_LOST else "",
+        "reach": state.reach,
+        "reach_remedy": f"No gateway can call it: {state.reach_problem}. To fix that, {REMEDY}." if state.reach_problem else "",
         "pools": [*pools[1:], *pools[:1]] or [ram],
     }

@@ -16,14 +16,15 @@ from typing import Final
 
 import grpc
 
-from roost.service.peer_network import is_on_peer_network
+from roost.client.transport.worker_channels import ProbeResult, WorkerChannels
+from roost.service.peer_network import address_for_client, is_on_peer_network
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.rpc.outbox import StreamOutbox
 from roost.service.rpc.streams import PeerGone, Write
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
-from roost.v1.gateway_hub_pb2 import GatewayRoster, LinkRequest, LinkResponse, PeerQuery, PeerReply
+from roost.v1.gateway_hub_pb2 import GatewayRoster, LinkRequest, LinkResponse, PeerQuery, PeerReply, WorkerProbe
 from roost.v1.gateway_hub_pb2_grpc import GatewayHubStub
 
 RETRY_S: Final = 0.5
@@ -82,9 +83,16 @@ class HubLink:
 
 
 class HubLinks:
-    """This gateway's links, and the other gateways that they reach. There are none outside `running`."""
+    """This gateway's links, and the other gateways that they reach. There are none outside `running`.
 
-    def __init__(self, schedulers: Sequence[str] = (), tls: TlsFiles | None = None) -> None:
+    Coordinators have it probe their workers through `workers`.
+    """
+
+    def __init__(self, schedulers: Sequence[str] = (), tls: TlsFiles | None = None, workers: WorkerChannels | None = None) -> None:
+        self._workers = workers
+        if workers is not None:
+            workers.on_probe = self._report_probe
+        self._to_report: set[HubLink] = set()
         self._name = uuid.uuid4().hex
         self._tls = tls
         self._numbers = itertools.count(1)
@@ -175,6 +183,7 @@ class HubLinks:
                 self._has_reached_hub |= retry_s == REFUSED_RETRY_S
             finally:
                 link.close()
+                self._to_report.discard(link)
                 self._links.pop(address, None)
                 self._cut_off.update(link.roster.gateways)
                 self._note_change(address)
@@ -187,7 +196,8 @@ class HubLinks:
             reply = await answer(message.peer, message.query)
             link.outbox.offer(LinkRequest(call=message.call, peer=message.peer, reply=reply))
 
-        link.outbox.put(LinkRequest(hello=self._name))
+        link.outbox.put(LinkRequest(hello=self._name, can_probe=self._workers is not None))
+        self._to_report.add(link)
         async with open_channel(address, tls=self._tls, has_retries=False) as channel, asyncio.TaskGroup() as tasks:
             call = GatewayHubStub(channel).Link()
             tasks.create_task(link.send_all(call.write))
@@ -202,8 +212,15 @@ class HubLinks:
                     self._take_roster(address, link, message.roster)
                 elif message.HasField("query"):
                     tasks.create_task(reply_to(message))
+                elif message.HasField("probe") and self._workers is not None:
+                    self._workers.probe(message.probe.worker_id, address_for_client(message.probe))
                 else:
                     link.resolve(message.call, message)
+
+    def _report_probe(self, result: ProbeResult) -> None:
+        probed = WorkerProbe(worker_id=result.worker_id, address=result.address, reach=result.reach, problem=result.problem)
+        for link in self._to_report:
+            link.outbox.offer(LinkRequest(probed=probed))
 
     def _take_roster(self, address: str, link: HubLink, roster: GatewayRoster) -> None:
         link.outbox.offer(LinkRequest())

@@ -1,18 +1,58 @@
-"""Choose the address that a worker gives to clients, and check it against the worker's TLS certificate."""
+"""Choose the address that a worker gives to clients, check it against the worker's TLS certificate, and follow its changes."""
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
-from roost.service.auth.callers import is_local_address
-from roost.service.process.addresses import is_wildcard_address, join
+from roost.cluster.reach import has_no_address
+from roost.service.process.addresses import is_loopback_host, is_lost, is_wildcard_address, join
 from roost.service.telemetry.logs import get_logger
+from roost.worker.control.reporter import Reporter
 from roost.worker.settings import WorkerSettings
 
 if TYPE_CHECKING:
     from roost.service.auth.certificates import CertificateHosts
+
+CHECK_S: Final = 2.0
+
+
+async def follow_address(settings: WorkerSettings, reporter: Reporter) -> None:
+    """Advertise another address when this machine loses the one in use, as after a new DHCP lease. Runs until cancelled.
+
+    A stated address may be a router's. So it is replaced only if a renewed certificate no longer covers it.
+    """
+    if not is_wildcard_address(settings.host) or (settings.advertise and settings.tls_certificate is None):
+        return
+    while True:
+        await asyncio.sleep(CHECK_S)
+        host, _, port = reporter.address.rpartition(":")
+        if is_lost(host.strip("[]")) and (address := await asyncio.to_thread(_next_address, settings, host.strip("[]"), int(port))):
+            get_logger().info("address_changed", old=reporter.address, new=address)
+            reporter.address = address
+
+
+def _next_address(settings: WorkerSettings, lost: str, port: int) -> str:
+    """Return the HOST:PORT to advertise in place of a lost host, or "" if there is none yet. Blocks."""
+    if settings.tls_certificate is None:
+        address = settings.address(port)
+        return "" if is_loopback_host(address.rpartition(":")[0].strip("[]")) else address
+    if (certificate := _read_hosts(settings.tls_certificate)) is None or (settings.advertise and certificate.covers(lost)):
+        return ""
+    host = next(filter(has_no_address, certificate.hosts), "") or _host_of_this_machine(certificate)
+    return join(host, port) if host else ""
+
+
+def _read_hosts(path: Path) -> CertificateHosts | None:
+    from roost.service.auth.certificates import read_certificate_hosts  # noqa: PLC0415 - the library takes 10 MB, and only TLS needs it
+
+    try:
+        return read_certificate_hosts(path.read_bytes())
+    except (OSError, ValueError):  # the file is being replaced; the server has already validated it
+        return None
 
 
 def advertised_address(settings: WorkerSettings, port: int) -> str:
@@ -22,13 +62,7 @@ def advertised_address(settings: WorkerSettings, port: int) -> str:
     DNS lookups.
     """
     address = settings.address(port)
-    if settings.tls_certificate is None:
-        return address
-    from roost.service.auth.certificates import read_certificate_hosts  # noqa: PLC0415 - the library takes 10 MB, and only TLS needs it
-
-    try:
-        certificate = read_certificate_hosts(settings.tls_certificate.read_bytes())
-    except (OSError, ValueError):  # the file is being replaced; the server has already validated it
+    if settings.tls_certificate is None or (certificate := _read_hosts(settings.tls_certificate)) is None:
         return address
     host = address.rpartition(":")[0].strip("[]")
     if certificate.covers(host):
@@ -48,6 +82,6 @@ def _host_of_this_machine(certificate: CertificateHosts) -> str:
     for host in certificate.hosts:
         with suppress(OSError, UnicodeError):
             addresses = {str(found[4][0]) for found in socket.getaddrinfo(host, None)}
-            if any(not (each.startswith("127.") or each == "::1") and is_local_address(each) for each in addresses):
+            if any(not (each.startswith("127.") or each == "::1") and not is_lost(each) for each in addresses):
                 return host
     return ""

@@ -296,7 +296,12 @@ class WorkerModels:
         if not (settings.coordinators or settings.sidecar):
             return None
         return PeerCopier(
-            settings.name, lambda: self.ownership.list_peers(self._links()), self.file_server, settings.worker_tls, cluster.uploads
+            settings.name,
+            lambda: self.ownership.list_peers(self._links()),
+            self.file_server,
+            settings.worker_tls,
+            cluster.uploads,
+            hub_rate=lambda: self._driver.core.tiers.measured_hub_rate,
         )
 
     async def list_peers(self, *, with_suspects: bool = True) -> dict[str, state_pb2.WorkerLoadReport]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import grpc
@@ -42,20 +43,29 @@ class TermFence:
 class CoordinatorStream:
     """The worker's gRPC stream to the central scheduler (`Coordinator.Connect`).
 
-    The worker also uses it to tell the scheduler how to reach the worker's gossip sidecar.
+    The worker also uses it to tell the scheduler how to reach the worker's gossip sidecar. `dial_out` handles the scheduler's requests
+    for a connection, if this worker can open one.
     """
 
     response_type = coordinator_pb2.ConnectResponse
 
-    def __init__(self, handler: CommandHandler, sidecar: SidecarAddresses, term_fence: TermFence, number: int = 1) -> None:
+    def __init__(
+        self,
+        handler: CommandHandler,
+        sidecar: SidecarAddresses,
+        term_fence: TermFence,
+        number: int = 1,
+        dial_out: Callable[[coordinator_pb2.DialOutCommand], None] | None = None,
+    ) -> None:
         self.name = "coordinator" if number == 1 else f"coordinator_{number}"
         self._handler = handler
         self._term_fence = term_fence
         self._sidecar = sidecar
-        self._sent_addresses = ("", "")
+        self._dial_out = dial_out
+        self._sent_addresses: tuple[str, str] | None = None
 
     def open(self, channel: grpc.aio.Channel) -> CoordinatorCall:
-        self._sent_addresses = ("", "")
+        self._sent_addresses = None
         return coordinator_pb2_grpc.CoordinatorStub(channel).Connect()
 
     def report(self, report: messages_pb2.WorkerLoadReport) -> coordinator_pb2.ConnectRequest:
@@ -63,13 +73,21 @@ class CoordinatorStream:
         if self._sent_addresses == sidecar:
             return coordinator_pb2.ConnectRequest(report=report)
         self._sent_addresses = sidecar
-        return coordinator_pb2.ConnectRequest(report=report, sidecar_address=sidecar[0], sidecar_peer_address=sidecar[1])
+        return coordinator_pb2.ConnectRequest(
+            report=report,
+            sidecar_address=sidecar[0],
+            sidecar_peer_address=sidecar[1],
+            wants_probe=True,
+            can_dial_out=self._dial_out is not None,
+        )
 
     def accepts_deltas(self, welcome: coordinator_pb2.ConnectResponse) -> bool:
         return welcome.welcome.takes_changes
 
     async def handle_message(self, message: coordinator_pb2.ConnectResponse) -> coordinator_pb2.ConnectRequest | None:
         """Execute a command from the central scheduler and return the result message. Return None for the handshake message."""
+        if message.HasField("dial_out") and self._dial_out is not None:
+            self._dial_out(message.dial_out)
         if not message.HasField("command"):
             return None
         try:

@@ -137,7 +137,7 @@ class ReportLink(Generic[Up, Down]):
         self.is_connected = False
         self._channel: grpc.aio.Channel | None = None
         self._changed_at = timing.clock()
-        self._is_superseded = False
+        self.is_superseded = False
         self._stream = stream
         self._connected_event, self._lost_event = f"{stream.name}_connected", f"{stream.name}_lost"
         self._peer = peer
@@ -173,7 +173,7 @@ class ReportLink(Generic[Up, Down]):
         True while the worker is connected, and for a 10 s grace period after a disconnect. There is no grace period if a newer process with
         the same worker name has replaced this one.
         """
-        return self.is_connected or (not self._is_superseded and self._clock() - self._changed_at < DECLARED_DEAD_S)
+        return self.is_connected or (not self.is_superseded and self._clock() - self._changed_at < DECLARED_DEAD_S)
 
     @property
     def channel(self) -> grpc.aio.Channel | None:
@@ -192,7 +192,7 @@ class ReportLink(Generic[Up, Down]):
         """
         known_epoch, self._known_epoch = self._known_epoch, 0
         was_raised = self._reporter.raise_epoch_above(known_epoch)
-        self._is_superseded = known_epoch > 0 and not was_raised
+        self.is_superseded = known_epoch > 0 and not was_raised
         if was_raised:
             log.warning(
                 "epoch_raised",
@@ -226,6 +226,7 @@ class ReportLink(Generic[Up, Down]):
             if not isinstance(first, self._stream.response_type):
                 return _EndReason.BY_PEER.value
             self._backoff.succeeded()
+            self.is_superseded = False
             self._set_connected(is_connected=True)
             session.accepts_deltas = self._stream.accepts_deltas(first)
             return await self._exchange(session, first)

@@ -11,6 +11,7 @@ from typing import Final
 
 import grpc
 
+from roost.cluster.reach import has_no_address
 from roost.service.peer_network import address_for_worker
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
@@ -83,7 +84,8 @@ class ServerOwnership:
 
     async def list_peers(self, links: Sequence[SchedulerLink]) -> dict[str, str]:
         """Return the addresses of the other live workers by name, as reported by the schedulers in `links`."""
-        return {name: address_for_worker(report) for name, report in (await self.peer_reports(links)).items()}
+        reports = await self.peer_reports(links)
+        return {name: address_for_worker(report) for name, report in reports.items() if not has_no_address(report.address)}
 
     async def peer_reports(
         self, links: Sequence[SchedulerLink], *, with_suspects: bool = True, query: StateQuery = EVERYTHING

@@ -18,6 +18,7 @@ from zlib_ng import zlib_ng
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError, StateGone
 from roost.cluster.names import check_model_name
 from roost.cluster.prefix import MIN_COPY_S, TOKEN_BYTES
+from roost.cluster.reach import NO_INBOUND
 from roost.service.codec.conversations import conversation_from_wire, conversation_to_wire
 from roost.service.errors import from_rpc_error
 from roost.service.peer_network import address_for_worker
@@ -163,7 +164,8 @@ class ConversationTransfer:
         try:
             async with AsyncExitStack() as held:
                 async with scaled_timeout(min(save_s, copy_limit_s(guessed_tokens, token_s))):
-                    if (report := (await self._list_peers()).get(peer)) is None:  # only a scheduler's word makes this worker dial
+                    report = (await self._list_peers()).get(peer)  # only a scheduler's word makes this worker dial
+                    if report is None or report.reach in NO_INBOUND:
                         return
                     stub = worker_pb2_grpc.WorkerStub(await held.enter_async_context(self._dial(report)))
                     call = stub.ExportConversation(worker_pb2.ExportConversationRequest(wanted=_to_wire(wanted)))
@@ -185,7 +187,11 @@ class ConversationTransfer:
             return
         sent_bytes: Counter[str] = Counter()
         try:
-            peers = {name: report for name, report in (await self._list_peers()).items() if not report.draining}
+            peers = {
+                name: report
+                for name, report in (await self._list_peers()).items()
+                if not report.draining and report.reach not in NO_INBOUND
+            }
             if not peers:
                 return
             for server in list(self._store.servers):
@@ -242,7 +248,7 @@ class ConversationTransfer:
                 await call
 
     def _dial(self, report: state_pb2.WorkerLoadReport) -> grpc.aio.Channel:
-        return open_channel(address_for_worker(report), tls=self._tls, has_retries=False)
+        return open_channel(address_for_worker(report), tls=self._tls, has_retries=False, is_bulk=True)
 
 
 def models_served_by(report: state_pb2.WorkerLoadReport) -> set[str]:

@@ -112,6 +112,11 @@ class Tiers:
         residency.stage, self._stored = Stage.GONE, None
         return True
 
+    @property
+    def measured_hub_rate(self) -> float:
+        """The download speed from the hub in bytes per second, or 0.0 before the first download."""
+        return self.rates.hub_bytes_per_s if self._is_measured[0] else 0.0
+
     def learn(self, size_bytes: int, elapsed_s: float, *, is_from_peer: bool) -> None:
         """Update the average download speed with a finished download. Other workers and the model hub have separate averages."""
         if size_bytes >= MIN_RATED_BYTES and elapsed_s > 0:

@@ -13,6 +13,7 @@ from typing import Final, Protocol
 import grpc
 
 from roost.cluster.errors import StateGone
+from roost.cluster.reach import NO_INBOUND
 from roost.service.errors import from_rpc_error
 from roost.service.peer_network import address_for_worker
 from roost.service.rpc.channels import open_channel
@@ -144,7 +145,7 @@ class KvTransfer:
                 raise StateGone(self._node_id)
             self._store.drop(generation_id)
             return entry.state
-        async with open_channel(await self._address_of(worker_id), tls=self._tls, has_retries=False) as channel:
+        async with open_channel(await self._address_of(worker_id), tls=self._tls, has_retries=False, is_bulk=True) as channel:
             call = worker_pb2_grpc.WorkerStub(channel).ExportState(worker_pb2.ExportStateRequest(generation_id=generation_id))
             try:
                 return await self._receive(call)
@@ -170,6 +171,8 @@ class KvTransfer:
         for scheduler in self._schedulers:
             if scheduler.channel is not None:
                 state = await scheduler_pb2_grpc.SchedulerStub(scheduler.channel).GetClusterState(request, timeout=MESSAGE_TIMEOUT_S)
+                if state.workers and state.workers[0].report.reach in NO_INBOUND:
+                    raise KvFetchFailed(f"{worker_id} accepts no connections")
                 if state.workers:
                     return address_for_worker(state.workers[0].report)
         raise KvFetchFailed(f"no scheduler has an address for {worker_id}")

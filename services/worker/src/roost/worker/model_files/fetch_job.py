@@ -43,6 +43,7 @@ class WantedFile:
     staging: Path  # the folder for partial data
     reserve: Callable[[int], None]  # takes the bytes still to come; raises FetchAborted if they do not fit
     upload: str = ""  # the source of a file that only the cluster has
+    is_downloadable: bool = False  # a plain download gives the same file, and may be used in place of a slow copy
 
 
 class PeerFiles(Protocol):
@@ -71,6 +72,7 @@ class FetchJob:
     hub_bytes: int = 0
     peer_bytes: int = 0
     is_representative: bool = True  # false if the elapsed time includes waiting, and so says nothing about the download speed
+    has_passed_over_peer: bool = False  # a worker has the file, but the hub is faster
     progress: tuple[int, int] = (0, 0)  # bytes that have arrived, and bytes in all (0: unknown)
     lock: BinaryIO | None = None  # the build lock that the job took last; other processes watch its modification time
     _sizes: dict[str, tuple[int, int]] = field(default_factory=dict)

@@ -16,6 +16,7 @@ from typing import Final
 import grpc
 
 from roost.cluster.errors import HandedOver, NoCapacity, Preempted, ReaderStalled, RoostError, StaleAttempt
+from roost.cluster.mobility import Mobility, mobility_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import worker_pb2
 from roost.worker.core.admission.fence import Fence
@@ -60,15 +61,16 @@ class Delivery:
         self._scope: asyncio.Timeout | None = None
         self.background_write: asyncio.Task[None] | None = None
 
-    def can_migrate(self, why: MigrationReason) -> bool:
-        """Return whether this request can migrate to another worker. `why` is the reason for the migration.
+    @property
+    def mobility(self) -> Mobility:
+        """What another worker could do with the response so far."""
+        http, progress = self.request.http, self.progress
+        is_repeatable = progress.is_plain_text if http is None else http.is_deterministic
+        return mobility_of(can_continue=progress.is_plain_text and progress.can_continue, is_repeatable=is_repeatable)
 
-        Some requests cannot resume midway and must be rerun from the start, which might fail. These migrate only when this worker is
-        draining and its grace period has ended.
-        """
-        request, progress = self.request, self.progress
-        can_rerun = progress.is_plain_text if request.http is None else request.http.is_deterministic
-        return request.is_resumable and ((progress.is_plain_text and progress.can_continue) or (can_rerun and why is MigrationReason.DRAIN))
+    def can_migrate(self, why: MigrationReason) -> bool:
+        """Return whether this request can migrate to another worker. `why` is the reason for the migration."""
+        return self.request.is_resumable and self.mobility.allows_move(is_worker_going=why is MigrationReason.DRAIN)
 
     async def run(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` to completion. If `abort` is called first, raise the error passed to it."""
@@ -170,7 +172,7 @@ class Deliveries:
             return self._fence.enter(request.generation_id, request.attempt, delivery, self._clock())
 
     async def _stream(self, delivery: Delivery, older: Delivery | None) -> None:
-        request, write, clock = delivery.request, delivery.write, self._clock
+        request, progress, write, clock = delivery.request, delivery.progress, delivery.write, self._clock
         if older is not None:
             with self._runtime.count_rejections(request.model, request.decision_id):
                 await self._supersede(older, request.attempt)
@@ -187,7 +189,11 @@ class Deliveries:
                 if delivery.background_write is not None:
                     await asyncio.wait({delivery.background_write})
                 delivery.writing_since = clock()
-                await write(generation_event_to_wire(event))
+                response = generation_event_to_wire(event)
+                if not (progress.is_plain_text and progress.can_continue):
+                    response.mobility = worker_pb2.Mobility.ValueType(delivery.mobility.value)
+                await write(response)
+                del response  # it may be large
                 delivery.last_write_at = clock()
                 delivery.writing_since = None
 

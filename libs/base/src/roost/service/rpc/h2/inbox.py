@@ -1,7 +1,7 @@
 """Buffer a call's unread messages, and apply HTTP/2 flow control.
 
 The peer's window is replenished only while at most UNREAD_BYTES are unread. A larger message must first get a permit from ReceiveLimiter,
-which limits concurrent large messages.
+which limits concurrent large messages. The window then grows to WIDE_WINDOW_BYTES, so that a distant peer can send at the link's speed.
 """
 
 from __future__ import annotations
@@ -9,30 +9,44 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
+from roost.service.rpc.buffer_budget import Transfer
+from roost.service.rpc.channels import WIDE_WINDOW_BYTES
 from roost.service.rpc.h2.messages import CompressedMessage, MessageReader
 from roost.service.rpc.receive_limit import ReceiveLimiter
 from roost.service.rpc.streams import Continuation
 
 UNREAD_BYTES: Final = 64 * 1024
+BULK_BYTES: Final = 32 * 1024  # a stream with a message of this size carries bulk data, not tokens
 # Yield to the event loop after this many buffered messages. Otherwise 100 streams with unread tokens can block it for 3 s.
 MAX_CONSECUTIVE_READS: Final = 64
 
 
+class StreamControl(NamedTuple):
+    """What an inbox does to its stream: let the peer send n more bytes, widen the window to n bytes, and end the call with a reason."""
+
+    grant_window: Callable[[int], None]
+    widen_window: Callable[[int], None]
+    evict: Callable[[str], None]
+
+
 class Inbox:
-    """Buffers the received messages of one gRPC stream until `next()` reads them. `grant_window(n)` lets the peer send n more bytes.
+    """Buffers the received messages of one gRPC stream until `next()` reads them.
 
     As a fast path, the reader may set a `handler` callback, which gets the messages that arrive while `next()` is waiting. `next()` raises
     the callback's errors, and awaits any async function that the callback returns.
     """
 
-    def __init__(self, reader: MessageReader, limiter: ReceiveLimiter, grant_window: Callable[[int], None]) -> None:
+    def __init__(self, reader: MessageReader, limiter: ReceiveLimiter, stream: StreamControl) -> None:
         self.is_complete = False
         self.handler: Callable[[bytes], Continuation | None] | None = None
         self._reader = reader
         self._limiter = limiter
-        self._grant_window = grant_window
+        self._stream = stream
+        self._grant_window = stream.grant_window
+        self._transfer: Transfer | None = None  # set once the window is wide
+        self._is_closed = False
         self._messages: deque[bytes | CompressedMessage] = deque()
         self._unread = 0
         self._unacknowledged = 0
@@ -81,7 +95,7 @@ class Inbox:
                 await continuation()
         message = self._messages.popleft()
         self._unread -= len(message)
-        if self._unacknowledged:
+        if self._unacknowledged or self._transfer is not None:
             self._update_window()
         return message if isinstance(message, bytes) else await self.decompress(message)
 
@@ -99,7 +113,10 @@ class Inbox:
     def close(self) -> None:
         """Stop delivering this stream's messages, and release its slot in the limit on concurrent large messages."""
         self.handler = None
+        self._is_closed = True
         self._release_slot()
+        if self._transfer is not None:
+            self._limiter.buffers.resize(self._transfer, 0)
 
     def _deliver_directly(self, message: bytes | CompressedMessage) -> bool:
         handler, wakeup = self.handler, self._wakeup
@@ -118,6 +135,13 @@ class Inbox:
         if self._unacknowledged and may_receive and self._unread <= UNREAD_BYTES:
             unacknowledged, self._unacknowledged = self._unacknowledged, 0
             self._grant_window(unacknowledged)
+        if self._is_closed:
+            return
+        if self._transfer is None and may_receive and self._reader.pending_size >= BULK_BYTES and self._unread <= UNREAD_BYTES:
+            self._transfer = Transfer(self._stream.evict)
+            self._stream.widen_window(WIDE_WINDOW_BYTES)
+        if self._transfer is not None:
+            self._limiter.buffers.resize(self._transfer, self._unread + self._reader.buffered_bytes)
 
     def _release_slot(self, size_bytes: int = 0) -> None:
         if self._slot is not None:

@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from roost.service.rpc.channels import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S
+from roost.service.rpc.channels import KEEPALIVE_S
 
 
 class Keepalive:
-    """A keepalive timer. Set `has_received` whenever data arrives. `on_timeout` is called if nothing follows a ping."""
+    """A keepalive timer. Set `has_received` whenever data arrives. `on_timeout` is called if nothing follows a ping in `timeout_s`.
 
-    def __init__(self, send_ping: Callable[[], None], on_timeout: Callable[[], None]) -> None:
+    `send_ping` returns False if the connection needs no check now.
+    """
+
+    def __init__(self, send_ping: Callable[[], bool], on_timeout: Callable[[], None], timeout_s: float) -> None:
         self.has_received = True
         self._send_ping = send_ping
         self._on_timeout = on_timeout
+        self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(KEEPALIVE_S, self._check, False)
 
@@ -26,8 +30,6 @@ class Keepalive:
         if was_pinged and not self.has_received:
             self._on_timeout()
             return
-        should_ping = not self.has_received
-        if should_ping:
-            self._send_ping()
+        is_pinged = not self.has_received and self._send_ping()
         self.has_received = False
-        self._timer = self._loop.call_later(KEEPALIVE_TIMEOUT_S if should_ping else KEEPALIVE_S, self._check, should_ping)
+        self._timer = self._loop.call_later(self._timeout_s if is_pinged else KEEPALIVE_S, self._check, is_pinged)

@@ -87,6 +87,11 @@ class MessageReader:
         """Whether an incomplete message is buffered."""
         return bool(self._buffer)
 
+    @property
+    def buffered_bytes(self) -> int:
+        """The bytes of the incomplete message that have arrived."""
+        return len(self._buffer)
+
     def _extract_messages(self) -> Sequence[bytes | CompressedMessage]:
         buffer, found, start = self._buffer, list[bytes | CompressedMessage](), 0
         self.pending_size = 0

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
-import re
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import CancelledError, wait
 from contextlib import AsyncExitStack, contextmanager, suppress
-from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import grpc
 
@@ -22,28 +20,28 @@ from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
 from roost.v1 import worker_pb2, worker_pb2_grpc
-from roost.worker.checksums import hash_file
 from roost.worker.model_files.fetch_job import BadCopy, Cancelled, FetchAborted, FetchJob, WantedFile
 from roost.worker.model_files.peers.election import DownloadElection, FileState, PeerFile
 from roost.worker.model_files.peers.file_server import FileServer
-from roost.worker.model_files.peers.uploads import ReadPart, UploadReader
+from roost.worker.model_files.peers.receiving import COPY_PREFIX, PEER_STALL_S, Copy, Outpaced, RateWatch, receive_file, resuming
+from roost.worker.model_files.peers.sources import COORDINATOR, HUB, SourceRates
+from roost.worker.model_files.peers.uploads import UploadReader
 
 CALL_TIMEOUT_S: Final = 3.0
-PEER_STALL_S: Final = 30.0  # without progress, after which another worker takes over from a peer; at most half of --fetch-stall
 POLL_S: Final = 0.2
 MAX_CONCURRENT_CALLS: Final = 32
-COPY_PREFIX: Final = "copy-"  # a partial copy is named after the SHA-256 of the whole, so that any peer with that file can resume it
 
-_SHA256: Final = re.compile(r"[0-9a-f]{64}")
 _STATES: Final = {state.value: state for state in FileState}
 _ABSENT: Final = PeerFile(FileState.ABSENT)
 
-Copy = tuple[Path, str]  # a verified file and its SHA-256
 log = get_logger()
 
 
 class PeerCopier:
-    """Copies model files from other workers over gRPC, on the event loop that creates it. `list_peers` gives their addresses by name."""
+    """Copies model files from other workers over gRPC, on the event loop that creates it.
+
+    `list_peers` gives their addresses by name, and `hub_rate` this worker's measured download rate in bytes per second, or 0.0.
+    """
 
     def __init__(
         self,
@@ -52,7 +50,11 @@ class PeerCopier:
         server: FileServer,
         tls: TlsFiles | None,
         uploads: UploadReader | None = None,
+        *,
+        hub_rate: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._hub_rate = hub_rate
+        self._rates = SourceRates()
         self._uploads = uploads
         self._name = name
         self._list_peers = list_peers
@@ -98,40 +100,84 @@ class PeerCopier:
                     for peer, address in (await self._list_peers()).items():
                         if peer not in stubs:
                             with suppress(CannotStart):  # an unreadable TLS file, which the link to the scheduler reports
-                                channel = await channels.enter_async_context(open_channel(address, tls=self._tls, has_retries=False))
+                                channel = await channels.enter_async_context(
+                                    open_channel(address, tls=self._tls, has_retries=False, is_bulk=True)
+                                )
                                 stubs[peer] = worker_pb2_grpc.WorkerStub(channel)
                 polled = stubs if election.state is FileState.CLAIMED else {peer: stubs[peer] for peer in awaited}
                 awaited = election.update(await _survey(polled, wanted.key), time.monotonic())
                 self._server.pending[wanted.key] = election.state, job
                 job.step()  # the election gives up on stalled peers
                 if election.state is FileState.DOWNLOADING:
-                    return await self._copy_upload(self._uploads, wanted, job) if wanted.upload and self._uploads else None
+                    watch = RateWatch(self._rates, COORDINATOR, (), 0.0)
+                    return await self._copy_upload(self._uploads, wanted, job, watch) if wanted.upload and self._uploads else None
                 if not awaited:
                     continue
-                peer, file = random.choice(list(awaited.items()))  # noqa: S311 - spreads the load
+                file = next(iter(awaited.values()))
                 if file.state is not FileState.PRESENT:
-                    if file.state is FileState.DOWNLOADING:
-                        job.is_representative = False
-                        job.set_bytes(wanted.key, file.done_bytes, file.size_bytes)
+                    self._follow(wanted, job, awaited)
                     await asyncio.sleep(POLL_S)
-                elif (copy := await self._try_copy(peer, stubs[peer], wanted, job)) is not None:
+                    continue
+                holders = {peer: stubs[peer] for peer in random.sample(list(awaited), len(awaited))}  # spreads the load
+                try:
+                    copy = await self._copy_from_fastest(holders, election, wanted, job)
+                except Outpaced:
+                    self._server.pending[wanted.key] = FileState.DOWNLOADING, job
+                    job.has_passed_over_peer = True
+                    return None
+                if copy is not None:
                     return copy
-                else:
-                    election.exclude(peer)
         raise Cancelled
 
-    async def _copy_upload(self, uploads: UploadReader, wanted: WantedFile, job: FetchJob) -> Copy:
+    @staticmethod
+    def _follow(wanted: WantedFile, job: FetchJob, awaited: Mapping[str, PeerFile]) -> None:
+        """Show another worker's download as this job's progress."""
+        for file in [each for each in awaited.values() if each.state is FileState.DOWNLOADING][:1]:
+            job.is_representative = False
+            job.set_bytes(wanted.key, file.done_bytes, file.size_bytes)
+
+    async def _copy_from_fastest(
+        self, holders: Mapping[str, worker_pb2_grpc.WorkerAsyncStub], election: DownloadElection, wanted: WantedFile, job: FetchJob
+    ) -> Copy | None:
+        """Copy a file, and change its source while another is much faster. Return None if all fail. Raises Outpaced for the hub."""
+        sources = [*holders, *([COORDINATOR] if wanted.upload and self._uploads else [])]
+        hub_rate = self._hub_rate() if wanted.is_downloadable else 0.0
+        source = ""
+        while sources:
+            source = source or self._rates.fastest(sources, time.monotonic())
+            watch = RateWatch(self._rates, source, sources, hub_rate)
+            try:
+                if source == COORDINATOR:
+                    with suppress(FetchAborted):  # if the workers fail too, it is asked again
+                        return await self._copy_upload(cast("UploadReader", self._uploads), wanted, job, watch)
+                elif (copy := await self._try_copy(source, holders[source], wanted, job, watch)) is not None:
+                    return copy
+            except Outpaced as faster:
+                log.info("copy_source_changed", model=job.name, old=source, new=faster.source)
+                job.is_representative = False
+                if faster.source == HUB:
+                    raise
+                source = faster.source
+            else:
+                election.exclude(source)
+                sources.remove(source)
+                source = ""
+        return None
+
+    async def _copy_upload(self, uploads: UploadReader, wanted: WantedFile, job: FetchJob, watch: RateWatch) -> Copy:
         job.report(f"{job.name}: copying {wanted.key.rpartition('/')[2]} from the coordinator")
         return await uploads.read(
-            wanted.upload, lambda: _resuming(wanted).offset, lambda read: _receive(read, _resuming(wanted), wanted, job)
+            wanted.upload, lambda: resuming(wanted).offset, lambda read: receive_file(read, resuming(wanted), wanted, job, watch)
         )
 
-    async def _try_copy(self, peer: str, stub: worker_pb2_grpc.WorkerAsyncStub, wanted: WantedFile, job: FetchJob) -> Copy | None:
+    async def _try_copy(
+        self, peer: str, stub: worker_pb2_grpc.WorkerAsyncStub, wanted: WantedFile, job: FetchJob, watch: RateWatch
+    ) -> Copy | None:
         """Copy a file from one other worker. Return None if that worker fails. Raises FetchAborted or OSError for a local disk problem."""
         job.report(f"{job.name}: copying {wanted.key.rpartition('/')[2]} from {peer}")
-        call = stub.CopyFile(request := _resuming(wanted))
+        call = stub.CopyFile(request := resuming(wanted))
         try:
-            return await _receive(call.read, request, wanted, job)
+            return await receive_file(call.read, request, wanted, job, watch)
         except (grpc.aio.AioRpcError, BadCopy, TimeoutError) as error:
             why = error.details() if isinstance(error, grpc.aio.AioRpcError) else str(error) or "the peer stopped sending"
             log.warning("peer_copy_failed", model=job.name, worker=peer, why=why)
@@ -145,13 +191,6 @@ class PeerCopier:
             raise FetchAborted(f"{why}. Free space with `roost models prune`") from error
         finally:
             call.cancel()
-
-
-def _resuming(wanted: WantedFile) -> worker_pb2.CopyFileRequest:
-    request = worker_pb2.CopyFileRequest(key=wanted.key)
-    if (partial := next(wanted.staging.glob(f"{COPY_PREFIX}*"), None)) is not None:
-        request.sha256, request.offset = partial.name.removeprefix(COPY_PREFIX), partial.stat().st_size
-    return request
 
 
 async def _survey(stubs: Mapping[str, worker_pb2_grpc.WorkerAsyncStub], key: str) -> dict[str, PeerFile | None]:
@@ -170,39 +209,3 @@ async def _survey(stubs: Mapping[str, worker_pb2_grpc.WorkerAsyncStub], key: str
         return PeerFile(_STATES.get(found.state, FileState.ABSENT), found.steps, found.done_bytes, found.size_bytes)
 
     return dict(zip(stubs, await asyncio.gather(*map(query, stubs.values())), strict=True))
-
-
-async def _receive(read: ReadPart, request: worker_pb2.CopyFileRequest, wanted: WantedFile, job: FetchJob) -> Copy:
-    """Write a CopyFile stream to the staging folder and verify it. Raises BadCopy, AioRpcError, TimeoutError, FetchAborted, OSError."""
-    while not (message := await _next(read, job)).HasField("header"):
-        job.step()  # the peer is hashing the file, or serving other workers
-    header = message.header
-    if not _SHA256.fullmatch(header.sha256) or wanted.sha256 not in ("", header.sha256):
-        raise BadCopy(f"its file has sha256 {header.sha256[:64]}; the catalogue specifies {wanted.sha256 or 'none'}")
-    if header.offset and (header.offset, header.sha256) != (request.offset, request.sha256):
-        raise BadCopy(f"it resumed at byte {header.offset}")
-    path, done_bytes = wanted.staging / f"{COPY_PREFIX}{header.sha256}", header.offset
-    if not done_bytes:
-        await asyncio.to_thread(shutil.rmtree, wanted.staging, ignore_errors=True)
-    await asyncio.to_thread(wanted.reserve, header.size_bytes - done_bytes)
-    wanted.staging.mkdir(exist_ok=True)
-    with path.open("ab") as file:
-        while done_bytes < header.size_bytes:
-            piece = (await _next(read, job)).piece
-            if not 0 < len(piece) <= header.size_bytes - done_bytes:
-                raise BadCopy(f"it sent a piece of {len(piece)} bytes at byte {done_bytes} of {header.size_bytes}")
-            await asyncio.to_thread(file.write, piece)
-            done_bytes, job.peer_bytes = done_bytes + len(piece), job.peer_bytes + len(piece)
-            job.set_bytes(wanted.key, done_bytes, header.size_bytes)
-    if (found := await asyncio.to_thread(hash_file, path, job.step_or_stop)) != header.sha256:
-        path.unlink()
-        raise BadCopy(f"the copy has sha256 {found} instead of {header.sha256}")
-    return path, found
-
-
-async def _next(read: ReadPart, job: FetchJob) -> worker_pb2.CopyFileResponse:
-    async with asyncio.timeout(min(PEER_STALL_S, job.stall_s / 2)):
-        message = await read()
-    if not isinstance(message, worker_pb2.CopyFileResponse):
-        raise BadCopy("the stream ended before the file was complete")
-    return message

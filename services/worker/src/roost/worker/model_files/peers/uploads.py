@@ -31,7 +31,7 @@ class UploadReader:
         why = "this worker has no coordinator"
         for address in self._coordinators:
             try:
-                async with open_channel(address, tls=self._tls, has_retries=False) as channel:
+                async with open_channel(address, tls=self._tls, has_retries=False, is_bulk=True) as channel:
                     call = admin_pb2_grpc.AdminStub(channel).DownloadFile(admin_pb2.DownloadFileRequest(source=source, offset=offset()))
                     return await receive(partial(_next_part, call))
             except (grpc.aio.AioRpcError, BadCopy, TimeoutError, CannotStart) as error:

@@ -162,13 +162,26 @@ class FileInstaller:
         """Download one of a model's files to `target`: from another worker if possible, else from the model's source URL."""
         source = spec.source.replace(parts[0].name, target.name)  # the URL may end in "?download=true"
         upload = source if source.startswith("upload:") else ""
-        wanted = WantedFile(key_of(target), spec.sha256, target.with_suffix(STAGING), self._space.reserve, upload)
+        is_downloadable = not upload and not is_hub_repository(source)
+        wanted = WantedFile(key_of(target), spec.sha256, target.with_suffix(STAGING), self._space.reserve, upload, is_downloadable)
 
         def make(temporary: Path) -> str:
-            if job.peers is not None and (copy := claim.enter_context(job.peers.obtain(wanted, job))) is not None:
-                copy[0].replace(temporary)
-                shutil.rmtree(wanted.staging)
-                return copy[1]
+            job.has_passed_over_peer = False
+            try:
+                return copy(wanted, temporary) or download(temporary)
+            except (ModelLoadFailed, FetchAborted):
+                if job.has_passed_over_peer and (sha256 := copy(replace(wanted, is_downloadable=False), temporary)):
+                    return sha256
+                raise
+
+        def copy(file: WantedFile, temporary: Path) -> str:
+            if job.peers is None or (copied := claim.enter_context(job.peers.obtain(file, job))) is None:
+                return ""
+            copied[0].replace(temporary)
+            shutil.rmtree(file.staging)
+            return copied[1]
+
+        def download(temporary: Path) -> str:
             if upload:
                 raise ModelLoadFailed(spec.name, f"{source} is on the coordinator, so only a worker of its cluster can get it")
             arrived_bytes = sum(part.stat().st_size if has_stamp(part) else folder_bytes(part.with_suffix(STAGING)) for part in parts)

@@ -15,7 +15,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from roost.service.rpc.h2.headers import Header, metadata_from_wire
-from roost.service.rpc.h2.inbox import Inbox
+from roost.service.rpc.h2.inbox import Inbox, StreamControl
 from roost.service.rpc.h2.messages import MessageReader, NotGrpc, TooLarge
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
@@ -53,6 +53,10 @@ class ClientCallTransport(asyncio.Protocol):
     @abstractmethod
     def grant_window(self, stream_id: int, size: int) -> None:
         """Let the server send `size` more bytes on a stream."""
+
+    @abstractmethod
+    def widen_window(self, stream_id: int, size: int) -> None:
+        """Set a stream's receive window."""
 
     @abstractmethod
     def reset(self, stream_id: int) -> None:
@@ -155,9 +159,12 @@ class NativeResponseStream(Generic[Response]):
 
     def _inbox_for(self, encoding: bytes) -> Inbox:
         connection, stream_id = self._connection, self.stream_id
-        return Inbox(
-            MessageReader(connection.max_message_bytes, encoding), connection.limiter, lambda size: connection.grant_window(stream_id, size)
+        stream = StreamControl(
+            lambda size: connection.grant_window(stream_id, size),
+            lambda size: connection.widen_window(stream_id, size),
+            lambda why: self.fail(grpc.StatusCode.RESOURCE_EXHAUSTED, why),
         )
+        return Inbox(MessageReader(connection.max_message_bytes, encoding), connection.limiter, stream)
 
     def _reject(self, error: TooLarge | NotGrpc) -> None:
         self.fail(grpc.StatusCode.RESOURCE_EXHAUSTED if isinstance(error, TooLarge) else grpc.StatusCode.INTERNAL, str(error))

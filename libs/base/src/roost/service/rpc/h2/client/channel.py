@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar, cast
 
 import grpc
@@ -17,7 +17,7 @@ from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import CONNECT_TIMEOUT_S
 from roost.service.rpc.h2.client.call import NativeBidiStream, NativeResponseStream
 from roost.service.rpc.h2.client.connection import ClientConnection
-from roost.service.rpc.h2.headers import metadata_to_wire
+from roost.service.rpc.h2.headers import Metadata, metadata_to_wire
 from roost.service.tls import TlsFiles, keep_last_good, read_validated
 
 Request = TypeVar("Request")
@@ -37,7 +37,10 @@ def open_native_channel(target: str, *, tls: TlsFiles | None = None) -> grpc.aio
 
 
 class NativeChannel:
-    """Implements `get_state`, `wait_for_state_change`, `unary_stream`, `stream_stream` and `close` of `grpc.aio.Channel`."""
+    """Implements `get_state`, `wait_for_state_change`, `close` and all calls but client-streaming ones of `grpc.aio.Channel`.
+
+    `connection` takes the new calls. A channel that is given its connections by `adopt` must not be asked to connect.
+    """
 
     def __init__(self, target: str, tls: TlsFiles | None) -> None:
         self._target = target
@@ -47,7 +50,7 @@ class NativeChannel:
         if tls is not None:
             client_context(tls)  # fail early on unusable files
         self._token = None if tls is None or tls.token is None else BearerToken(tls.token)
-        self._connection: ClientConnection | None = None
+        self.connection: ClientConnection | None = None
         self._connections: set[ClientConnection] = set()
         self._connecting: asyncio.Task[None] | None = None
         self._has_failed = False
@@ -57,7 +60,7 @@ class NativeChannel:
         """Return the connectivity state. With `try_to_connect`, an idle channel starts connecting."""
         if self._is_closed:
             return grpc.ChannelConnectivity.SHUTDOWN
-        if self._connection is not None:
+        if self.connection is not None:
             return _READY
         if self._connecting is not None:
             return _CONNECTING
@@ -83,9 +86,9 @@ class NativeChannel:
     ) -> Callable[[Request], NativeResponseStream[Response]]:
         """Return a callable that starts a server-streaming call."""
 
-        def call(request: Request, *, timeout: float | None = None) -> NativeResponseStream[Response]:
+        def call(request: Request, *, timeout: float | None = None, metadata: Metadata = ()) -> NativeResponseStream[Response]:
             message = request_serializer(request)
-            connection, responses = self.begin(method, response_deserializer, timeout)
+            connection, responses = self.begin(method, response_deserializer, timeout, metadata)
             connection.send(responses.stream_id, message, is_last=True)
             return responses
 
@@ -105,25 +108,51 @@ class NativeChannel:
 
         return call
 
-    def unary_unary(self, method: str, *_: object, **__: object) -> _UnsupportedMethod:
-        """Return a placeholder that raises if called. This channel has no unary calls, but generated stubs ask for every method."""
+    def unary_unary(
+        self,
+        method: str,
+        request_serializer: Callable[[Request], bytes],
+        response_deserializer: Callable[[bytes], Response],
+        _registered_method: bool = False,  # noqa: FBT001, FBT002 - generated code passes it
+    ) -> Callable[[Request], Awaitable[Response]]:
+        """Return an async function that makes a unary call."""
+        start = cast("Callable[..., NativeResponseStream[Response]]", self.unary_stream(method, request_serializer, response_deserializer))
+
+        async def call(request: Request, *, timeout: float | None = None) -> Response:  # noqa: ASYNC109 - grpcio's signature
+            responses = start(request, timeout=timeout)
+            try:
+                response = await responses.read()
+                if response is grpc.aio.EOF or await responses.read() is not grpc.aio.EOF:
+                    raise _error(grpc.StatusCode.INTERNAL, f"{method} did not return exactly one response")
+                return cast("Response", response)
+            finally:
+                responses.cancel()
+
+        return call
+
+    def stream_unary(self, method: str, *_: object, **__: object) -> _UnsupportedMethod:
+        """Return a placeholder that raises if called. Generated stubs ask for every method."""
         return _UnsupportedMethod(method)
 
+    def adopt(self, connection: ClientConnection) -> None:
+        """Send new calls over a connection that is ready."""
+        connection.on_retired, connection.on_lost = self.retire_connection, self.forget_connection
+        self._connections.add(connection)
+        self.connection = connection
+
     def begin(
-        self, method: str, read: Callable[[bytes], Response], timeout_s: float | None
+        self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, metadata: Metadata = ()
     ) -> tuple[ClientConnection, NativeResponseStream[Response]]:
         """Start a call without sending a request; return its connection and responses. Raises AioRpcError if not connected."""
-        if self._connection is None:
-            raise grpc.aio.AioRpcError(
-                grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), f"{self._target} is not connected"
-            )
-        auth_headers = () if self._token is None else metadata_to_wire(self._token.metadata())
-        return self._connection, self._connection.begin(method, read, timeout_s, auth_headers)
+        if self.connection is None:
+            raise _error(grpc.StatusCode.UNAVAILABLE, f"{self._target} is not connected")
+        headers = metadata_to_wire(metadata if self._token is None else (*metadata, *self._token.metadata()))
+        return self.connection, self.connection.begin(method, read, timeout_s, headers)
 
     def retire_connection(self, connection: ClientConnection) -> None:
         """Stop using a connection for new calls."""
-        if self._connection is connection:
-            self._connection = None
+        if self.connection is connection:
+            self.connection = None
 
     def forget_connection(self, connection: ClientConnection) -> None:
         """Forget a closed connection."""
@@ -150,7 +179,7 @@ class NativeChannel:
                 await connection.open(self._host, self._port, context)
                 self._connections.add(connection)
                 await connection.ready
-            self._connection = connection
+            self.connection = connection
         except (OSError, UnicodeError):  # OSError includes timeouts and TLS errors; UnicodeError is an invalid host name
             self._has_failed = True
             if connection in self._connections:
@@ -159,17 +188,36 @@ class NativeChannel:
             self._connecting = None
 
 
+def _error(code: grpc.StatusCode, details: str) -> grpc.aio.AioRpcError:
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
+
+
 class _UnsupportedMethod:
     def __init__(self, method: str) -> None:
         self._method = method
 
     def __call__(self, *_: object, **__: object) -> None:
-        raise NotImplementedError(f"{self._method} is a unary method; call it over a grpcio channel")
+        raise NotImplementedError(f"{self._method} is a client-streaming method; call it over a grpcio channel")
+
+
+def client_context(tls: TlsFiles, *, checks_host: bool = True) -> ssl.SSLContext:
+    """Build a client's TLS context. Without `checks_host`, the caller must check the server's names itself. Raises CannotStart."""
+    return _host_context(tls) if checks_host else _name_context(tls)
 
 
 @keep_last_good
-def client_context(tls: TlsFiles) -> ssl.SSLContext:
-    """Build a client's TLS context. Raises CannotStart."""
+def _name_context(tls: TlsFiles) -> ssl.SSLContext:
+    context = _new_context(tls)
+    context.check_hostname = False
+    return context
+
+
+@keep_last_good
+def _host_context(tls: TlsFiles) -> ssl.SSLContext:
+    return _new_context(tls)
+
+
+def _new_context(tls: TlsFiles) -> ssl.SSLContext:
     _, certificate, authority = read_validated(tls)
     context = ssl.create_default_context(cadata=None if authority is None else authority.decode("ascii", "replace"))
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # from Python 3.13, strict mode rejects CAs that grpcio accepts

@@ -8,25 +8,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, TypeVar, cast
 
 import grpc
 import ngh2
 
-from roost.service.rpc.channels import MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
+from roost.service.auth.callers import certificate_names
+from roost.service.rpc.channels import KEEPALIVE_TIMEOUT_S, MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
 from roost.service.rpc.h2.client.call import ClientCallTransport, NativeResponseStream
 from roost.service.rpc.h2.headers import Header
 from roost.service.rpc.h2.keepalive import Keepalive
 from roost.service.rpc.h2.messages import ACCEPTED_ENCODINGS, framed
-from roost.service.rpc.h2.server.call import UNSENT_BYTES
-from roost.service.rpc.h2.server.connection import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, WRITE_CHUNK_BYTES
+from roost.service.rpc.h2.windows import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, UNSENT_BYTES
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
 Response = TypeVar("Response")
 # A busy server replies in one batch per loop iteration, so it needs a large window. There is only 1 such stream per scheduler.
 BIDI_WINDOW_BYTES: Final = 1024 * 1024
+WRITE_CHUNK_BYTES: Final = 64 * 1024  # the transport buffers little more, because a new call waits behind that on a slow link
 _SETTINGS: Final = {
     ngh2.Setting.ENABLE_PUSH: 0,
     ngh2.Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
@@ -50,13 +52,17 @@ class ClientConnection(ClientCallTransport):
     ) -> None:
         """`on_retired` is called when the server sends GOAWAY, and `on_lost` when the connection closes."""
         super().__init__(MAX_MESSAGE_BYTES, ReceiveLimiter())
-        self._on_retired = on_retired
-        self._on_lost = on_lost
+        self.on_retired = on_retired
+        self.on_lost = on_lost
+        self.names: tuple[bytes, ...] = ()  # in the server's certificate
+        self._closes_when_idle = False
+        self._pong = asyncio.Event()
         self._pseudo_headers = ((b":method", b"POST"), (b":scheme", scheme.encode()), (b":authority", authority.encode()))
         self._h2 = ngh2.Connection(ngh2.Role.CLIENT, _CONFIGURATION)
         self._calls: dict[int, NativeResponseStream[object]] = {}
         self._is_flush_due = self._is_paused = self._is_lost = False
         self._is_made = False
+        self.is_usable = True  # for new calls
         self._loop = asyncio.get_running_loop()
         self._flushed = asyncio.Event()
         self.ready: asyncio.Future[None] = self._loop.create_future()
@@ -70,13 +76,21 @@ class ClientConnection(ClientCallTransport):
                 ngh2.StreamReset: self._on_closed,
                 ngh2.SettingsReceived: self._on_settings,
                 ngh2.GoAwayReceived: self._on_goaway,
+                ngh2.PingAcknowledged: self._on_pong,
             },
         )
 
     async def open(self, host: str, port: int, context: ssl.SSLContext | None) -> None:
         """Connect to a server. Raises OSError."""
+        await self._attach(self._loop.create_connection(lambda: self, host, port, ssl=context))
+
+    async def open_over(self, connected: socket.socket, context: ssl.SSLContext) -> None:
+        """Start TLS on a socket, and take it over. The caller must check `names`, since there is no host name. Raises OSError."""
+        await self._attach(self._loop.create_connection(lambda: self, sock=connected, ssl=context, server_hostname=""))
+
+    async def _attach(self, connecting: Awaitable[object]) -> None:
         try:
-            await self._loop.create_connection(lambda: self, host, port, ssl=context)
+            await connecting
         except asyncio.CancelledError:  # uvloop then closes the transport without calling `connection_lost`
             self._is_lost = True
             self.ready.cancel()
@@ -88,9 +102,11 @@ class ClientConnection(ClientCallTransport):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(WRITE_CHUNK_BYTES)
+        self.names = certificate_names(transport.get_extra_info("peercert") or {})
         self._h2.initiate_connection(_SETTINGS)
         self._h2.set_local_window_size(CONNECTION_WINDOW_BYTES)
-        self._keepalive = Keepalive(self._ping, self._transport.abort)
+        self._keepalive = Keepalive(self._ping, self._transport.abort, KEEPALIVE_TIMEOUT_S)
         self._is_made = True
         self._flush()
 
@@ -119,11 +135,13 @@ class ClientConnection(ClientCallTransport):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_lost = True
+        self.is_usable = False
         self._keepalive.stop()
         self._flushed.set()
         if not self.ready.done():
             self.ready.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("closed during the handshake"))
-        self._on_lost(self)
+        self._pong.set()
+        self.on_lost(self)
         calls, self._calls = self._calls, {}
         for call in calls.values():
             call.terminate(f"Socket closed{f': {exc}' if exc else ''}")
@@ -157,15 +175,20 @@ class ClientConnection(ClientCallTransport):
 
     def _on_goaway(self, event: ngh2.GoAwayReceived) -> None:
         del event  # libnghttp2 resets the calls that the server will not process
-        self._on_retired(self)
+        self.is_usable = False
+        self.on_retired(self)
+
+    def _on_pong(self, event: ngh2.PingAcknowledged) -> None:
+        del event
+        self._pong.set()
 
     # --- called by the channel and by calls -------------------------------------------------------
 
     def begin(
-        self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, auth_headers: Sequence[Header]
+        self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, metadata: Sequence[Header]
     ) -> NativeResponseStream[Response]:
-        """Start a call to `method` with an optional deadline, adding `auth_headers` to its headers."""
-        headers = [*self._pseudo_headers, (b":path", method.encode()), *_GRPC_HEADERS, *auth_headers]
+        """Start a call to `method` with an optional deadline, adding `metadata` to its headers."""
+        headers = [*self._pseudo_headers, (b":path", method.encode()), *_GRPC_HEADERS, *metadata]
         if timeout_s is not None:
             headers.append((b"grpc-timeout", _timeout(timeout_s)))
         stream_id = self._h2.send_request(headers)
@@ -199,15 +222,34 @@ class ClientConnection(ClientCallTransport):
             return
         self._flush_soon()
 
+    def widen_window(self, stream_id: int, size: int) -> None:
+        if not self._is_lost:
+            with _ignore_closed:
+                self._h2.set_local_window_size(size, stream_id=stream_id)
+            self._flush_soon()
+
     def reset(self, stream_id: int) -> None:
         if self._calls.pop(stream_id, None) is not None and not self._is_lost:
             with _ignore_closed:
                 self._h2.reset_stream(stream_id, ngh2.ErrorCode.CANCEL)
             self._flush_soon()
 
+    async def check(self) -> bool:
+        """Ping the server, wait for its reply, and return whether the connection still takes calls."""
+        if self.is_usable:
+            self._pong.clear()
+            self._ping()
+            await self._pong.wait()
+        return self.is_usable
+
+    def close_when_idle(self) -> None:
+        """Close the connection after its last call."""
+        self._closes_when_idle = True
+        self._flush_soon()
+
     def close(self) -> None:
         """Cancel the remaining calls and close the connection."""
-        if not self._is_lost:
+        if self._is_made and not self._is_lost:
             for call in list(self._calls.values()):
                 call.cancel()
             with _ignore_closed:
@@ -227,13 +269,17 @@ class ClientConnection(ClientCallTransport):
         self._flushed.set()
         while not (self._is_paused or self._is_lost) and (data := self._h2.data_to_send(WRITE_CHUNK_BYTES)):
             self._transport.write(data)
-        if not (self._is_lost or self._h2.want_read or self._h2.want_write):  # the last call after GOAWAY has ended
+        if self._is_lost:
+            return
+        is_finished = not (self._h2.want_read or self._h2.want_write)  # the last call after GOAWAY has ended
+        if (is_finished or (self._closes_when_idle and not self._calls)) and not self._transport.is_closing():
             self._transport.close()
 
-    def _ping(self) -> None:
+    def _ping(self) -> bool:
         with _ignore_closed:
             self._h2.ping()
         self._flush()
+        return True
 
 
 def _timeout(seconds: float) -> bytes:

@@ -18,15 +18,15 @@ import grpc
 from roost.service.auth.guard import CredentialSource
 from roost.service.rpc.eager import resume_in_task
 from roost.service.rpc.h2.headers import Header, Metadata, metadata_from_wire, parse_timeout
-from roost.service.rpc.h2.inbox import Inbox
+from roost.service.rpc.h2.inbox import Inbox, StreamControl
 from roost.service.rpc.h2.messages import ACCEPTED_ENCODINGS, CompressedMessage, MessageReader, NotGrpc, TooLarge, parse_single_message
 from roost.service.rpc.h2.server.methods import Method
 from roost.service.rpc.h2.server.requests import Requests
+from roost.service.rpc.h2.windows import UNSENT_BYTES
 from roost.service.rpc.interceptors import Context
 from roost.service.rpc.receive_limit import ReceiveLimiter
 from roost.service.rpc.streams import CallEnded, Continuation
 
-UNSENT_BYTES: Final = 64 * 1024  # writes block while more response bytes than this are unsent
 MESSAGE_OVERHEAD_BYTES: Final = 256  # added to each message's size, because many small messages also cost time
 _CODE: Final = grpc.StatusCode
 
@@ -49,6 +49,10 @@ class ServerCallTransport(asyncio.Protocol):
     @abstractmethod
     def grant_window(self, stream_id: int, size: int) -> None:
         """Let the peer send `size` more bytes on a stream."""
+
+    @abstractmethod
+    def widen_window(self, stream_id: int, size: int) -> None:
+        """Set a stream's receive window."""
 
     @abstractmethod
     def send_headers(self, call: NativeCall, metadata: Metadata) -> None:
@@ -279,7 +283,12 @@ class NativeCall:
     def _open_inbox(self) -> Inbox:
         connection, stream_id = self.connection, self.stream_id
         reader = MessageReader(connection.max_message_bytes, self._encoding)
-        self._inbox = Inbox(reader, connection.limiter, lambda size: connection.grant_window(stream_id, size))
+        stream = StreamControl(
+            lambda size: connection.grant_window(stream_id, size),
+            lambda size: connection.widen_window(stream_id, size),
+            lambda why: self.terminate(_CODE.RESOURCE_EXHAUSTED, why),
+        )
+        self._inbox = Inbox(reader, connection.limiter, stream)
         return self._inbox
 
     async def _decompress_and_serve(self, inbox: Inbox, message: CompressedMessage) -> None:

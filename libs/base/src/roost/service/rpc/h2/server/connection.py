@@ -19,21 +19,20 @@ import ngh2
 from ngh2 import DataReceived, RequestReceived, StreamClosed
 
 from roost.service.auth.callers import certificate_names
-from roost.service.rpc.channels import MAX_HEADERS_BYTES
+from roost.service.rpc.channels import MAX_HEADERS_BYTES, SERVER_KEEPALIVE_TIMEOUT_S
 from roost.service.rpc.h2.batching import Batching
 from roost.service.rpc.h2.headers import OK_TRAILERS, RESPONSE_HEADERS, Header, Metadata, http_rejection, metadata_to_wire, status_to_wire
 from roost.service.rpc.h2.keepalive import Keepalive
 from roost.service.rpc.h2.messages import framed
 from roost.service.rpc.h2.server.call import NativeCall, ServerCallTransport
 from roost.service.rpc.h2.server.methods import Methods
+from roost.service.rpc.h2.windows import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
 MAX_CALLS: Final = 10_000  # concurrent calls per connection; the client queues the rest
-STREAM_WINDOW_BYTES: Final = 64 * 1024  # unread bytes that a peer may send per call
 # On a connection with many calls, a stream's later messages wait this long for others: one write then carries the tokens of many streams.
 BATCH_S: Final = 0.003
 BATCH_MIN_CALLS: Final = 8
-CONNECTION_WINDOW_BYTES: Final = 2**31 - 1  # effectively unlimited, so that one slow call cannot block the others
 WRITE_CHUNK_BYTES: Final = 256 * 1024
 RESET_RATE_LIMIT: Final = (10_000, 1_000)  # stream reset limit (burst, per second); legitimate clients with short deadlines reset hundreds
 _SETTINGS: Final = {
@@ -63,6 +62,7 @@ class ConnectionOwner(Protocol):
     connections: set[NativeConnection]
     is_port_closed: bool
     is_stopping: bool
+    is_for_applications: bool
 
     def connection_closed(self, connection: NativeConnection) -> None:
         """Forget a closed connection."""
@@ -72,7 +72,7 @@ class ConnectionOwner(Protocol):
 
 
 class NativeConnection(ServerCallTransport):
-    """The asyncio protocol of one accepted connection."""
+    """The asyncio protocol of one accepted connection. `retired` is set once it takes no new calls."""
 
     def __init__(self, listener: ConnectionOwner, *, max_age_s: float) -> None:
         super().__init__(listener.max_message_bytes, listener.limiter)
@@ -88,6 +88,7 @@ class NativeConnection(ServerCallTransport):
         self._is_draining = False
         self._loop = asyncio.get_running_loop()
         self._max_age_s = max_age_s
+        self.retired = asyncio.Event()
 
     # --- asyncio.Protocol -------------------------------------------------------------------------
 
@@ -97,7 +98,7 @@ class NativeConnection(ServerCallTransport):
         self._listener.connections.add(self)
         self._h2.initiate_connection(_SETTINGS)
         self._h2.set_local_window_size(CONNECTION_WINDOW_BYTES)
-        self._keepalive = Keepalive(self._ping, self.drop)
+        self._keepalive = Keepalive(self._ping, self.drop, SERVER_KEEPALIVE_TIMEOUT_S)
         self._max_age_timer = self._loop.call_later(self._max_age_s, self.drain)
         self.flush()
         if self._listener.is_stopping:  # shutdown began during the TLS handshake, so `stop` missed this connection
@@ -148,6 +149,7 @@ class NativeConnection(ServerCallTransport):
     def connection_lost(self, exc: Exception | None) -> None:
         del exc
         self._is_lost = True
+        self.retired.set()
         self._keepalive.stop()
         self._max_age_timer.cancel()
         for call in list(self._calls.values()):
@@ -198,6 +200,12 @@ class NativeConnection(ServerCallTransport):
     def grant_window(self, stream_id: int, size: int) -> None:
         if not self._is_lost:
             self._batching.grant_window(stream_id, size)
+            self._flush_soon()
+
+    def widen_window(self, stream_id: int, size: int) -> None:
+        if not self._is_lost:
+            with _ignore_closed:
+                self._h2.set_local_window_size(size, stream_id=stream_id)
             self._flush_soon()
 
     def send_headers(self, call: NativeCall, metadata: Metadata) -> None:
@@ -308,6 +316,7 @@ class NativeConnection(ServerCallTransport):
         """Start a graceful shutdown: new calls go to another connection, and this one closes after its last call. Idempotent."""
         if not (self._is_draining or self._is_lost):
             self._is_draining = True
+            self.retired.set()
             with _ignore_closed:
                 self._h2.send_shutdown_notice()
                 self._h2.ping(_SHUTDOWN_PING)
@@ -335,10 +344,14 @@ class NativeConnection(ServerCallTransport):
         self._is_lost = True
         self._transport.abort()
 
-    def _ping(self) -> None:
+    def _ping(self) -> bool:
+        """Ping a member of the cluster that has calls open. TCP keepalive checks the other connections, without the peer's process."""
+        if self._listener.is_for_applications or not self._calls:
+            return False
         with _ignore_closed:
             self._h2.ping()
         self.flush()
+        return True
 
 
 def peer_address(transport: asyncio.BaseTransport) -> str:

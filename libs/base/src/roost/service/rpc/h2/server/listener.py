@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import random
 import socket
+import ssl
 from collections.abc import Callable, Sequence
 from typing import Final, cast
 
@@ -13,10 +14,12 @@ import grpc
 
 from roost.service.process.addresses import join, stop_listening
 from roost.service.process.startup import PortTaken
+from roost.service.rpc.buffer_budget import BUDGET_BYTES
+from roost.service.rpc.dial_out import tune
+from roost.service.rpc.first_bytes import ConnectionSorter, OnDialIn
 from roost.service.rpc.h2.server.connection import STOPPING, NativeConnection
 from roost.service.rpc.h2.server.methods import Methods
 from roost.service.rpc.interceptors import WrappingInterceptor
-from roost.service.rpc.optional_tls import OptionalTls
 from roost.service.rpc.receive_limit import ReceiveLimiter
 from roost.service.rpc.server_tls import server_context
 from roost.service.tls import TlsFiles
@@ -32,16 +35,22 @@ class NativeListener:
     """Roost's own gRPC server, built on libnghttp2. It accepts connections and shuts them down gracefully."""
 
     def __init__(
-        self, interceptors: Sequence[WrappingInterceptor], *, max_message_bytes: int, shares_port: bool, has_optional_tls: bool = False
+        self,
+        interceptors: Sequence[WrappingInterceptor],
+        *,
+        max_message_bytes: int,
+        shares_port: bool,
+        is_for_applications: bool = False,
+        on_dial_in: OnDialIn | None = None,
     ) -> None:
-        """Create the server with `interceptors`, outermost first. `shares_port` lets identical processes listen on the same port.
-
-        With `has_optional_tls`, a server without a certificate also accepts TLS connections, using a self-signed certificate.
-        """
-        self._optional_tls = OptionalTls(self._connection) if has_optional_tls else None
+        """Create the server with `interceptors`, outermost first. See `rpc_server` for the options."""
+        self.is_for_applications = is_for_applications
+        self._on_dial_in = on_dial_in
+        self._sorter: ConnectionSorter | None = None
+        self._context: ssl.SSLContext | None = None
         self.methods = Methods(interceptors)
         self.max_message_bytes = max_message_bytes
-        self.limiter = ReceiveLimiter()
+        self.limiter = ReceiveLimiter(buffer_bytes=max(BUDGET_BYTES, 2 * max_message_bytes))
         self.connections: set[NativeConnection] = set()
         self.is_port_closed = False
         self.is_stopping = False
@@ -57,11 +66,12 @@ class NativeListener:
 
     async def listen(self, host: str, port: int, tls: TlsFiles | None) -> int:
         """Start listening and return the port; 0 picks a free port. Raises PortTaken, CannotStart."""
-        context = None if tls is None else server_context(tls)
+        context = self._context = None if tls is None else server_context(tls)
         loop = asyncio.get_running_loop()
         protocol: Callable[[], asyncio.Protocol] = self._connection
-        if tls is None and self._optional_tls is not None:
-            protocol = self._optional_tls.protocol
+        if self._on_dial_in is not None or (tls is None and self.is_for_applications):
+            self._sorter = ConnectionSorter(self._connection, context, self._on_dial_in, has_optional_tls=self.is_for_applications)
+            protocol, context = self._sorter.protocol, None
         for family, address in _addresses(host, port):
             try:
                 listening = self._socket(family, address, port)
@@ -77,9 +87,13 @@ class NativeListener:
         found = socket.create_server(
             (address, port), family=family, backlog=BACKLOG, reuse_port=self._shares_port, dualstack_ipv6=is_dual_stack
         )
-        # Accepted sockets inherit this. asyncio sets it only if a socket names its protocol; without it, responses wait up to 40 ms.
-        found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        tune(found)  # asyncio sets TCP_NODELAY only if a socket names its protocol; without it, responses wait up to 40 ms
         return found
+
+    async def serve(self, dialled: socket.socket) -> NativeConnection:
+        """Serve a connection that this process has opened, like one that it has accepted. Raises OSError if the TLS handshake fails."""
+        _, connection = await asyncio.get_running_loop().connect_accepted_socket(self._connection, dialled, ssl=self._context)
+        return connection
 
     async def stop_listening(self) -> None:
         """Close the port and send GOAWAY on every connection. Running calls continue until `stop`."""
@@ -96,8 +110,8 @@ class NativeListener:
         """Stop accepting calls, give running calls `grace_s` to finish, then cancel them. Idempotent."""
         self.is_stopping = True
         await self.stop_listening()
-        if self._optional_tls is not None:
-            await self._optional_tls.close()
+        if self._sorter is not None:
+            await self._sorter.close()
         await self.wait_for_disconnects(grace_s)
         for connection in list(self.connections):
             connection.end(STOPPING)

@@ -1,7 +1,7 @@
-"""Accept TLS connections on a plaintext gRPC port, with a self-signed certificate.
+"""Sort a gRPC port's new connections by their first byte: TLS, plaintext HTTP/2, or the greeting of `dial_out`.
 
-Envoy AI Gateway always connects to an endpoint picker by TLS and does not verify the certificate. Such a connection is unauthenticated,
-so the server treats it like a plaintext one.
+Envoy AI Gateway always connects to an endpoint picker by TLS and does not verify the certificate, so a plaintext port can accept TLS with
+a self-signed one. Such a connection is unauthenticated, and the server treats it like a plaintext one.
 """
 
 from __future__ import annotations
@@ -10,21 +10,36 @@ import asyncio
 import socket
 import ssl
 import tempfile
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Final
 
+from roost.service.rpc.dial_out import PREFIX, read_ticket
+
 FIRST_BYTE_TIMEOUT_S: Final = 20.0  # TLS and HTTP/2 clients both send first
 _TLS_HANDSHAKE: Final = b"\x16"  # the first byte of a TLS connection; an HTTP/2 connection starts with "P"
 
+OnDialIn = Callable[[socket.socket, bytes], Awaitable[None]]
+"""Handles a connection and its ticket. The socket is closed afterwards, unless it was detached. May raise OSError."""
 
-class OptionalTls:
-    """Looks at the first byte of each accepted connection, and adds TLS if the client has started a handshake."""
 
-    def __init__(self, create_protocol: Callable[[], asyncio.Protocol]) -> None:
+class ConnectionSorter:
+    """Looks at the first byte of each accepted connection. `context` is the port's TLS, if it requires that."""
+
+    def __init__(
+        self,
+        create_protocol: Callable[[], asyncio.Protocol],
+        context: ssl.SSLContext | None,
+        on_dial_in: OnDialIn | None,
+        *,
+        has_optional_tls: bool,
+    ) -> None:
         self._create_protocol = create_protocol
+        self._context = context
+        self._on_dial_in = on_dial_in
+        self._has_optional_tls = has_optional_tls and context is None
         self._undecided: set[asyncio.Task[None]] = set()
 
     def protocol(self) -> asyncio.Protocol:
@@ -32,7 +47,7 @@ class OptionalTls:
         return _SocketTaker(self._start)
 
     async def close(self) -> None:
-        """Drop the connections that have sent nothing yet or are in their TLS handshake."""
+        """Drop the connections that have sent nothing yet, are in their TLS handshake, or are with `on_dial_in`."""
         for task in self._undecided:
             task.cancel()
         await asyncio.gather(*self._undecided, return_exceptions=True)
@@ -44,16 +59,26 @@ class OptionalTls:
         task.add_done_callback(lambda _: connection.close())
 
     async def _attach(self, connection: socket.socket) -> None:
-        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
         with suppress(OSError):  # a timeout, a reset or a failed handshake
-            loop.add_reader(connection.fileno(), readable.set)
-            try:
-                await asyncio.wait_for(readable.wait(), FIRST_BYTE_TIMEOUT_S)
-            finally:
-                loop.remove_reader(connection.fileno())
-            if first := connection.recv(1, socket.MSG_PEEK):
-                context = _self_signed_context() if first == _TLS_HANDSHAKE else None
+            connection.setblocking(False)
+            first = await _peek(connection)
+            if first == PREFIX[:1] and self._on_dial_in is not None:
+                ticket = await asyncio.wait_for(read_ticket(connection), FIRST_BYTE_TIMEOUT_S)
+                await self._on_dial_in(connection, ticket)
+            elif first:
+                context = _self_signed_context() if self._has_optional_tls and first == _TLS_HANDSHAKE else self._context
                 await loop.connect_accepted_socket(self._create_protocol, socket.socket(fileno=connection.detach()), ssl=context)
+
+
+async def _peek(connection: socket.socket) -> bytes:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(connection.fileno(), readable.set)
+    try:
+        await asyncio.wait_for(readable.wait(), FIRST_BYTE_TIMEOUT_S)
+    finally:
+        loop.remove_reader(connection.fileno())
+    return connection.recv(1, socket.MSG_PEEK)
 
 
 class _SocketTaker(asyncio.Protocol):
