@@ -62,7 +62,7 @@ class ChannelCache:
     def __init__(self, open_channel: Callable[[str], grpc.aio.Channel], *, capacity: int = CAPACITY, tls: TlsFiles | None = None) -> None:
         """Create an empty cache. Pass the `tls` files that `open_channel` uses, so that the cache can detect a renewed certificate."""
         self.tls = tls
-        self._open_channel = open_channel
+        self.open_channel = open_channel
         self._capacity = capacity
         self._entries: OrderedDict[str, _CachedChannel] = OrderedDict()
 
@@ -73,7 +73,7 @@ class ChannelCache:
         outdated = entry if entry is not None and self.tls is not None and self._is_outdated(entry) else None
         if entry is None or outdated is not None:
             certificate = self._certificate_version()  # before the file is read, so that a renewal in between is noticed
-            entry = self._entries[address] = _CachedChannel(self._open_channel(address), certificate)
+            entry = self._entries[address] = _CachedChannel(self.open_channel(address), certificate)
         self._entries.move_to_end(address)
         entry.users += 1
         try:

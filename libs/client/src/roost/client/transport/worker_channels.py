@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
@@ -144,7 +144,9 @@ class WorkerChannels:
     async def _probe_once(self, worker_id: str, address: str) -> str:
         """Return how the worker can be called. Raises CannotConnect."""
         try:
-            async with self._probe_slots, self.direct.lease(address) as channel, asyncio.timeout(PROBE_TIMEOUT_S):
+            async with self._probe_slots, AsyncExitStack() as held, asyncio.timeout(PROBE_TIMEOUT_S):
+                channel = self.direct.open_channel(address)  # probes of a large cluster must not displace the cached channels
+                held.push_async_callback(channel.close)
                 is_direct = await self._connect(worker_id, address, channel) is channel
                 return DIRECT if is_direct or self._dialled is None else self._dialled.reach_of(worker_id)
         except TimeoutError:
@@ -155,12 +157,16 @@ class WorkerChannels:
         timeout = probe.timeout if probe is not None and probe.address == address else None
         try:
             async with asyncio.timeout(None if timeout is None else BRIEF_S):
-                return await self._connect(worker_id, address, channel)
+                connected = await self._connect(worker_id, address, channel)
         except TimeoutError:
             raise CannotConnect(str(timeout), is_timeout=True) from None
         except CannotConnect:
+            self.direct.forget(address)
             self.probe(worker_id, address)
             raise
+        if connected is not channel:
+            self.direct.forget(address)
+        return connected
 
     async def _connect(self, worker_id: str, address: str, channel: grpc.aio.Channel) -> grpc.aio.Channel:
         """Return `channel` once it is connected, or a channel that the worker has opened if that comes first. Raises CannotConnect."""
@@ -175,7 +181,6 @@ class WorkerChannels:
                 if not self._has_reached(direct, channel, worker_id):
                     await asyncio.wait({opening})
                 if _has_succeeded(opening) and not self._has_reached(direct, channel, worker_id):
-                    self.direct.forget(address)
                     self._indirect.add(worker_id)
                     return cast("grpc.aio.Channel", opening.result())
             await asyncio.wait({direct})
@@ -203,7 +208,6 @@ class WorkerChannels:
             return channel
         if not isinstance(failure, CannotConnect):
             raise failure
-        self.direct.forget(address)
         why = "; ".join([str(each) for each in (failure, *others) if each is not None and str(each)])
         raise CannotConnect(why, is_timeout=failure.is_timeout)
 
