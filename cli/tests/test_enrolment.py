@@ -38,6 +38,7 @@ from roost.cli.enrolment.state import StateFolder, WorkerFlags
 from roost.cli.enrolment.systemd import systemd_unit
 from roost.client.transport.channels import ChannelCache
 from roost.cluster.errors import InvalidField
+from roost.cluster.reach import NO_ADDRESS
 from roost.gateway.settings import GatewaySettings
 from roost.service.rpc.channels import open_channel
 from roost.service.rpc.server_tls import server_context
@@ -297,6 +298,28 @@ def test_a_renewal_may_move_only_to_the_address_that_it_comes_from(first):
     with pytest.raises(errors.AddressNotAllowed):
         first.issuer.respond(messages.RENEW_PATH, body, "10.0.0.2")
     assert names_in(first.issuer.respond(messages.RENEW_PATH, body, "10.0.0.7").certificate)[1:] == ["10.0.0.7"]
+
+
+def test_a_detected_private_address_that_is_taken_is_left_out(first):
+    first.issuer.respond(messages.JOIN_PATH, first.request(), "10.0.0.2")
+    for name in "bc":
+        grant = first.issuer.respond(messages.JOIN_PATH, first.request(name=name, is_detected=True), "10.0.9.9")
+        assert names_in(grant.certificate)[1:] == list(grant.hosts) == [NO_ADDRESS]
+    with pytest.raises(AddressNotAllowed):
+        first.issuer.respond(messages.JOIN_PATH, first.request(name="d"), "10.0.9.9")
+
+
+@pytest.mark.parametrize(("server", "hosts"), [("gpu-0.test", ("10.8.0.1", "gpu-0.test")), ("", ("10.8.0.1", "10.0.0.1", "gpu-0.test"))])
+def test_a_new_host_keeps_those_that_joined_machines_use(first, server, hosts):
+    first.issuer.respond(messages.JOIN_PATH, first.request(server="gpu-0.test"), "10.0.0.2")
+    with first.folder.registry() as registry:
+        registry.nodes["a"].server = server  # release 0.5.0 did not record it
+    assert first_machine.merged_config(first.folder, INIT_DEFAULTS, {"hosts": ["10.8.0.1"]}).hosts == hosts
+
+
+def test_the_advice_for_a_missing_host_keeps_the_others(first):
+    with pytest.raises(AddressNotAllowed, match=r"--host 10\.0\.0\.1 --host gpu-0\.test --host 10\.8\.0\.1"):
+        first.issuer.respond(messages.JOIN_PATH, first.request(server="10.8.0.1"), "10.0.0.2")
 
 
 async def test_a_disconnected_grpc_channel_is_reopened_once_its_certificate_is_renewed(first):

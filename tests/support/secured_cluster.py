@@ -54,7 +54,7 @@ class Cluster:
 
     def __init__(self, folder, cleanup):
         self.folder, self.cleanup = folder, cleanup
-        self.ports, self.metrics_ports = {}, {}
+        self.ports, self.metrics_ports, self.processes = {}, {}, {}
         self.tokens = {name: new_token() for name in USERS}
         make_certificates(folder)
         for role in ("coordinator", "worker", "gateway", "client"):
@@ -87,6 +87,7 @@ class Cluster:
         with (self.folder / f"{name}.log").open("wb") as log:
             environment = {**clean_environment(), **(environment or {})}
             process = start(f"roost.{service}", *ports, *flags, log=log, environment=environment, folder=self.folder)
+        self.processes[name] = process
         self.cleanup.callback(process.wait)
         self.cleanup.callback(process.kill)
         wait_until(lambda: "metrics_port=" in self.log(name) or process.poll() is not None)

@@ -23,8 +23,9 @@ from roost.cluster.errors import (
     UnknownModel,
     WorkerDraining,
 )
+from roost.cluster.mobility import Mobility
 from roost.cluster.tracking.run_times import RunEstimate
-from roost.flow.config import MAX_FETCH_S, MAX_RESUMES, RESUME_WAIT_S, SILENCE_S, WAITING_SILENCE_S, Backoff, FlowConfig
+from roost.flow.config import DEAD_SILENCE_S, MAX_FETCH_S, MAX_RESUMES, RESUME_WAIT_S, SILENCE_S, WAITING_SILENCE_S, Backoff, FlowConfig
 from roost.flow.effects import CallScheduler, CallWorker, Effect, Emit, Fail, Pause
 from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, NoWorkerTookIt, without_worker_names
 from roost.flow.events import Decided, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
@@ -848,3 +849,47 @@ def test_a_scheduler_that_names_a_short_context_again_causes_no_endless_retries(
     for event in (Decided(To("b", short_context_tokens=4096)), ACCEPTED):
         flow.handle_event(event, now)
     assert flow.handle_event(TOO_LONG, now) == Emit(TOO_LONG)
+
+
+# --- what may move, and where to ---
+
+
+def relayed(fingerprint="", config=None):
+    flow = flow_of(config or FlowConfig(100.0))
+    for event in (Decided(To("a")), replace(ACCEPTED, fingerprint=fingerprint), HttpChunk(b"data: 1\n\n", 1, is_stream=True, status=200)):
+        flow.handle_event(event, 1.0)
+    return flow
+
+
+@pytest.mark.parametrize(("mobility", "leaves"), [(Mobility.CONTINUE, [1, 1]), (Mobility.RERUN, [0, 1]), (Mobility.NONE, [0, 0])])
+def test_a_silent_worker_is_left_only_if_its_answer_can_move(mobility, leaves):
+    flow = relayed()
+    flow.mobility = mobility
+    assert [flow.may_leave(1.0 + silent_s) for silent_s in (SILENCE_S, DEAD_SILENCE_S)] == leaves
+
+
+def test_any_request_may_leave_before_its_first_token():
+    flow = flow_of(FlowConfig(20.0, mobility=Mobility.NONE))
+    flow.handle_event(Decided(To("a")), 0.0)
+    assert flow.may_leave(SILENCE_S)
+
+
+@pytest.mark.parametrize(
+    ("events", "is_refused"),
+    [
+        ([replace(ACCEPTED, fingerprint=f"model={'b' * 64}")], True),
+        ([ACCEPTED, Started(f"model={'b' * 64}", Exactness.UNKNOWN, "")], True),
+        ([ACCEPTED, declined(InvalidField("template", "is missing"))], True),
+        ([ACCEPTED, HttpChunk(b"{}", status=400)], True),
+        ([replace(ACCEPTED, fingerprint=f"engine=other;model={'a' * 64}")], False),
+        ([replace(ACCEPTED, fingerprint="model=a-name")], False),
+    ],
+)
+def test_a_stream_does_not_move_to_other_weights(events, is_refused):
+    flow = relayed(f"model={'a' * 64}")
+    _, at = retry_after(flow, WorkerLost("gone"), 2.0)
+    flow.handle_event(Decided(To("b")), at)
+    effect = [flow.handle_event(event, at) for event in events][-1]
+    assert isinstance(effect, Pause) == is_refused
+    if is_refused:
+        assert flow.handle_timer(flow.next_timer()).excluded == {"a", "b"}

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import hashlib
+import math
 import os
 import random
 import shutil
@@ -22,6 +23,8 @@ from roost.cluster.models.tiers import UNMEASURED_RATES, StorageTier
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc, worker_pb2, worker_pb2_grpc
+from roost.worker.model_files.peers import receiving
+from roost.worker.model_files.peers.sources import SourceRates
 from roost.worker.model_files.store import model_store
 from roost.worker.model_files.store.disk_space import MIN_FREE_BYTES
 from roost.worker.model_files.store.inventory import stored_files
@@ -121,6 +124,21 @@ async def test_a_new_checksum_gets_the_replaced_file_and_not_a_peers_old_copy(hu
         await workers[1].runtime.load("a")  # the old file serves during the download
         await eventually(lambda: workers[1].runtime.core.loads == 2)
     assert file_in(tmp_path / "w1").read_bytes() == content
+
+
+@pytest.mark.parametrize("is_hub_up", [True, False])
+async def test_a_slow_peer_is_left_for_a_faster_hub_and_used_if_that_fails(hub, catalogue, tmp_path, monkeypatch, is_hub_up):
+    monkeypatch.setattr(receiving, "MEASURE_S", math.inf)
+    monkeypatch.setattr(SourceRates, "is_measured", lambda *_: True)
+    monkeypatch.setattr(SourceRates, "rate", lambda *_: 1000.0)
+    async with cluster(tmp_path, catalogue, 2) as ((source, target), _):
+        await source.runtime.load("a")
+        target.runtime.core.tiers.learn(10**9, 1.0, is_from_peer=False)
+        if not is_hub_up:
+            del hub.files["/a.bin"]
+        await target.runtime.load("a")
+    assert file_in(tmp_path / "w1").read_bytes() == CONTENT
+    assert len(downloads(hub)) == 2 or not is_hub_up
 
 
 async def test_a_source_killed_during_the_copy_is_replaced_by_a_download(hub, catalogue, tmp_path):

@@ -1,0 +1,77 @@
+"""`roost init` and `roost join` on hosts behind NAT, with outages, delay and changing addresses. The model server is a stand-in."""
+
+import re
+import time
+from contextlib import ExitStack
+
+import pytest
+from foreground import eventually
+from network_hosts import CHATTY, STATE, Network, can_make_hosts, is_whole
+
+from roost.flow.config import SILENCE_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not can_make_hosts(), reason="needs root, iproute2, nftables and curl")]
+TOOLS = [{"type": "function", "function": {"name": "clock", "parameters": {"type": "object", "properties": {}}}}]
+
+
+@pytest.fixture
+def network(tmp_path):
+    with ExitStack() as cleanup:
+        yield Network(tmp_path, cleanup)
+
+
+def test_two_homes_with_one_private_address_serve_and_survive_restarts(network):
+    """As in GPUStack #4131 and Ray #45179: the workers register, and nothing can call them."""
+    homes = [network.behind_nat(name, f"10.77.1.{30 + number}") for number, name in enumerate(("a", "b"))]
+    terminals = [network.join(home, CHATTY.replace("chat", f"at-{home.name}")) for home in homes]
+    assert [network.chat("at-a"), network.chat("at-b")] == ["a", "b"]
+    assert {each["reach"] for each in network.workers().values()} <= {"dial_out", "relay"}
+    assert network.roost("generate at-b Hi --max-tokens 2").split()  # no gateway, so through the coordinator
+    network.roost("doctor")
+
+    terminals[0].stop()
+    homes[0].readdress("10.77.2.7")  # as WSL2 does at every boot
+    homes[0].start("roost join").printed("Ready")
+    network.init.stop()
+    network.start_init()
+    eventually(lambda: [network.chat("at-a"), network.chat("at-b")] == ["a", "b"])
+
+
+def test_an_answer_with_tools_outlasts_an_outage_and_a_far_worker_gets_a_request_once(network):
+    hosts = {name: network.host(name, f"10.77.1.{11 + number}") for number, name in enumerate(("pc", "laptop"))}
+    for host in hosts.values():
+        host.delay(0.08)
+        network.join(host)
+    network.roost("load chat --replicas 2")
+    stream = network.first.start(network.curl(max_tokens=100, tools=TOOLS), "answer")
+    serving = hosts[stream.printed(r"(?s)x-roost-worker: (\w+).*content")[1]]
+    serving.set_link(is_up=False)
+    time.sleep(SILENCE_S + 1)
+    serving.set_link(is_up=True)
+    stream.process.wait()
+    assert is_whole(answer := stream.output.read_text()), answer
+    assert answer.count('"content"') == 100
+
+    eventually(lambda: all(each["liveness"] == "live" for each in network.workers().values()))
+    for host in hosts.values():
+        host.limit_rate(8)  # the upload takes longer than a worker may be silent
+    before = sum(host.received_bytes() for host in hosts.values())
+    assert network.chat(text="word " * 1_000_000) in hosts
+    assert sum(host.received_bytes() for host in hosts.values()) - before < 1.4 * 5_000_000
+
+
+def test_machines_follow_their_new_addresses_without_a_token(network):
+    """As in GPUStack #908 and #3795: the address that was right at the start is not any more."""
+    pc = network.host("pc", "10.77.1.11")
+    terminal = network.join(pc)
+    pc.readdress("10.77.1.21")
+    eventually(lambda: [network.workers()["pc"][each] for each in ("address", "reach", "liveness")] == ["10.77.1.21:8001", "", "live"])
+    assert network.chat() == "pc"
+
+    network.init.stop()
+    network.first.readdress("10.77.1.40")
+    remedy = network.start_init().printed(r"`(roost join \S+)`")[1]
+    terminal.stop()
+    pc.start(remedy).printed("Ready")
+    assert network.chat() == "pc"
+    assert re.search(r"10\.77\.1\.40:8080", (network.first.home / STATE / "operator.env").read_text())
