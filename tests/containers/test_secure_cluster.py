@@ -235,6 +235,12 @@ def test_a_second_project_joins_from_its_own_network_and_serves(secure_stack: St
         second.compose("rm", "--stop", "--force")
         second.start()
         assert eventually(worker_that_answers, what="a restart without a valid token") == "second"
+
+        second.compose("down")
+        settings["ROOST_JOIN"] = first.execute("join-token", "create", service="enrolment").strip()
+        del settings["ROOST_ADVERTISE_HOST"], settings["ROOST_NODE_ID"]
+        second.start()
+        eventually(lambda: worker_that_answers() not in (None, "second") or None, what="a worker without an address")
     except AssertionError as failure:
         failure.add_note(second.logs())
         raise

@@ -3,8 +3,10 @@
 import asyncio
 import json
 import socket
+import ssl
 from contextlib import ExitStack, closing, suppress
-from http.client import HTTPConnection
+from functools import partial
+from http.client import HTTPConnection, HTTPSConnection
 
 import grpc
 import pytest
@@ -56,7 +58,8 @@ class Site(Cluster):
         """Return the worker that has answered, or else the error."""
         body = {"model": "small", "max_tokens": 3, "messages": [{"role": "user", "content": "Hi"}], **fields}
         headers = {"authorization": f"Bearer {self.tokens[user]}"} if user else {}
-        with closing(HTTPConnection("127.0.0.1", self.http_ports[gateway], timeout=HANG_TIMEOUT_S)) as connection:
+        secure = partial(HTTPSConnection, context=ssl.create_default_context(cafile=self.folder / "authority.pem"))
+        with closing((secure if user else HTTPConnection)("localhost", self.http_ports[gateway], timeout=HANG_TIMEOUT_S)) as connection:
             connection.request("POST", "/v1/chat/completions", json.dumps(body), headers)
             response = connection.getresponse()
             text = response.read().decode()
@@ -76,12 +79,12 @@ def site(tmp_path):
 @pytest.mark.e2e
 def test_two_gateways_keep_their_connections_without_the_coordinator(site):
     site.coordinator("--tenants=tenants")
-    site.gateway("--tokens=tokens", "--tenants=tenants")
+    site.gateway("--tokens=tokens", "--tenants=tenants", *site.tls_flags("gateway")[:2])
     site.gateway(name="second")
     site.worker("home")
     site.await_reach("home", "dial_out")
     assert [site.chat(user="rita"), site.chat(user="rita", service_tier="flex"), site.chat("second")] == ["home"] * 3
-    assert site.roost("logs", "small", certificate="operator").returncode == 0
+    assert "simulated" in site.roost("logs", "small", certificate="operator").stderr  # only the worker knows that
     wait_until(lambda: site.log("home").count("dialled_out") == 2)
 
     site.kill("coordinator")
@@ -105,7 +108,7 @@ async def test_callers_without_a_port_go_through_the_coordinator(site):
     site.await_reach("home", "relay")
     assert site.chat() == "home"
     async with RoostClient(site.address(), tls=site.tls()) as client:
-        answers = await asyncio.gather(*(client.complete("small", "word " * 20_000, max_tokens=3) for _ in range(4)))
+        answers = await asyncio.gather(*(client.generate_text("small", "word " * 20_000, max_tokens=3) for _ in range(4)))
         assert all(each.text for each in answers)
         await client.expire_model("small", keep_s=60)
 
@@ -113,7 +116,7 @@ async def test_callers_without_a_port_go_through_the_coordinator(site):
 def test_a_worker_that_cannot_dial_out_gets_nothing_until_it_is_reached(site):
     """As in GPUStack #1902, where the state gave no reason."""
     site.coordinator()
-    site.gateway("--patience=1")
+    site.gateway()
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         port = reserved.getsockname()[1]
@@ -124,7 +127,7 @@ def test_a_worker_that_cannot_dial_out_gets_nothing_until_it_is_reached(site):
             done = site.roost(*words, certificate="operator")
             assert f"127.0.0.1:{port}" in done.stdout + done.stderr
             assert "--advertise" in done.stdout + done.stderr
-        assert f"127.0.0.1:{port}" in site.chat()
+        assert site.roost("load", "small", certificate="operator").returncode
         assert not site.workers()["closed"]["models"]
 
     async def forward_port():

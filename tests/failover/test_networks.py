@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import pytest
 from foreground import eventually
 from network_hosts import CHATTY, STATE, Network, can_make_hosts, is_whole
+from stored_releases import old_release
 
 from roost.flow.config import SILENCE_S
 
@@ -75,3 +76,22 @@ def test_machines_follow_their_new_addresses_without_a_token(network):
     pc.start(remedy).printed("Ready")
     assert network.chat() == "pc"
     assert re.search(r"10\.77\.1\.40:8080", (network.first.home / STATE / "operator.env").read_text())
+
+
+def test_machines_of_an_earlier_release_serve_before_and_after_their_upgrade(tmp_path):
+    release = old_release("564f949a", tmp_path / "source") or pytest.skip("git does not have the release")
+    with ExitStack() as cleanup:
+        network = Network(tmp_path, cleanup, release)
+        hosts = [network.host("pc", "10.77.1.11"), network.behind_nat("home", "10.77.1.30")]
+        terminals = [network.join(host, CHATTY.replace("chat", host.name)) for host in hosts]
+        network.init.stop()
+        del network.first.environment["PYTHONPATH"]
+        network.start_init()
+        eventually(lambda: network.workers().get("home", {}).get("reach") == "unreachable")
+        assert network.chat("pc") == "pc"
+
+        for host, terminal in zip(hosts, terminals, strict=True):
+            terminal.stop()
+            del host.environment["PYTHONPATH"]
+            host.start("roost join").printed("Ready")
+            assert network.chat(host.name) == host.name

@@ -17,7 +17,7 @@ from hang_timeout import HANG_TIMEOUT_S
 
 SUPPORT = Path(__file__).parent
 STATE = ".local/state/roost/cluster"
-CHATTY = '[models.chat]\nengine = "openai"\nsource = "http://127.0.0.1:7000/v1"\n'
+CHATTY = '[models.chat]\nengine = "openai"\nsource = "http://127.0.0.1:7000/v1#upstream"\n'
 
 
 def can_make_hosts() -> bool:
@@ -34,7 +34,7 @@ class Host:
         self.address = self.router = self.segment = ""
         self.home.mkdir()
         path = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
-        self.environment = {"HOME": str(self.home), "PATH": path, "COLUMNS": "200", "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
+        self.environment = {"HOME": str(self.home), "PATH": path, "COLUMNS": "200", "PYTHONPATH": network.python_path}
         subprocess.run(["ip", "netns", "add", self.namespace], check=True)
         network.cleanup.callback(subprocess.run, ["ip", "netns", "delete", self.namespace], check=True)
         self.run("ip link set lo up")
@@ -54,7 +54,7 @@ class Host:
 
     def plug(self, segment: str, address: str, router: str = "", device: str = "eth0") -> Host:
         switch, port = self.network.switch, f"{self.name}-{device}"
-        switch.run(f"ip link show {segment} || ip link add {segment} up type bridge")
+        switch.run(f"ip link show dev {segment} || ip link add name {segment} up type bridge")
         switch.run(f"ip link add {port} type veth peer name {device} netns {self.namespace}; ip link set {port} master {segment} up")
         self.run(f"ip link set {device} up; ip address add {address}/24 dev {device}")
         if device == "eth0":
@@ -94,8 +94,9 @@ class Host:
 class Network:
     """A LAN with `roost init` on the host `first`. Everything ends with `cleanup`."""
 
-    def __init__(self, folder: Path, cleanup: ExitStack) -> None:
+    def __init__(self, folder: Path, cleanup: ExitStack, python_path: str = "") -> None:
         self.folder, self.cleanup = folder, cleanup
+        self.python_path = python_path or os.environ.get("PYTHONPATH", "")  # that new hosts start with
         self.switch = Host(self, "switch")
         self.first = self.host("first", "10.77.1.10")
         self.init = self.start_init()
@@ -117,7 +118,7 @@ class Network:
     def join(self, host: Host, catalogue: str = CHATTY) -> Foreground:
         """Start a stand-in model server and a worker on the host."""
         (host.home / "models.toml").write_text(catalogue)
-        host.start(f"python {SUPPORT}/stand_ins/chatty_server.py 7000", "server.log")
+        host.start(f"python {SUPPORT}/stand_ins/chatty_server.py 7000", "server.log").printed("ready")
         terminal = host.start(f"{self.join_line} --models models.toml")
         terminal.printed("Ready")
         return terminal

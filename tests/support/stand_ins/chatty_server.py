@@ -28,4 +28,5 @@ def answer(call):
 if __name__ == "__main__":
     with ScriptedServer(("", int(sys.argv[1])), ScriptedHandler) as server:
         server.owner, server.received, server.script = "vllm", [], answer
+        print("ready", flush=True)
         server.serve_forever()

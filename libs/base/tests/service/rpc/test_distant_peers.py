@@ -49,7 +49,7 @@ class Line:
         sent = 0
         while data := await reader.read(1 << 24):
             sent += len(data)
-            while is_upload and sent > self.upload_limit:
+            while is_upload and sent > self.upload_limit:  # noqa: ASYNC110
                 await asyncio.sleep(DELAY_S)
             await asyncio.sleep(DELAY_S)
             while not reader.at_eof():  # a flight is all that the sender can send without a reply
@@ -87,7 +87,7 @@ async def test_a_large_message_takes_few_round_trips_each_way(front, opener):
 
 @pytest.mark.parametrize("asks", [True, False])
 async def test_a_caller_that_asks_hears_heartbeats_while_its_request_arrives(front, asks, monkeypatch):
-    monkeypatch.setattr(receive_interceptor, "HEARTBEAT_S", DELAY_S / 4)
+    monkeypatch.setattr(receive_interceptor, "HEARTBEAT_S", 3 * DELAY_S)
     async with serving(front) as server, distant(server.port, open_native_channel) as (line, method):
         line.upload_limit = len(LARGE) // 128 if asks else float("inf")
         call = method(LARGE, metadata=((HEARTBEATS_KEY, "1"),) if asks else ())
@@ -105,7 +105,7 @@ async def test_an_idle_connection_is_not_dropped_for_ignoring_pings(is_for_appli
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         with closing(writer):
             writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000"))
-            while not server.native.connections:
+            while not server.native.connections:  # noqa: ASYNC110
                 await asyncio.sleep(0.005)
             for _ in range(20):
                 await asyncio.sleep(0.005)

@@ -79,7 +79,7 @@ async def receive_file(read: ReadPart, request: worker_pb2.CopyFileRequest, want
     await asyncio.to_thread(wanted.reserve, header.size_bytes - done_bytes)
     wanted.staging.mkdir(exist_ok=True)
     with path.open("a+b") as file:
-        digest = await asyncio.to_thread(_digest_so_far, file, job)
+        digest = await asyncio.to_thread(_digest_so_far, file, done_bytes, job)
         while done_bytes < header.size_bytes:
             watch.check(done_bytes, header.size_bytes)
             piece = (await _next(read, job)).piece
@@ -94,14 +94,14 @@ async def receive_file(read: ReadPart, request: worker_pb2.CopyFileRequest, want
     return path, found
 
 
-def _digest_so_far(file: BinaryIO, job: FetchJob) -> Digest:
+def _digest_so_far(file: BinaryIO, size_bytes: int, job: FetchJob) -> Digest:
     """Hash what an earlier attempt has copied. Raises Cancelled, OSError."""
     digest = hashlib.sha256()
     file.seek(0)
-    while block := file.read(BLOCK_BYTES):
+    for start in range(0, size_bytes, BLOCK_BYTES):
         if job.step_or_stop():
             raise Cancelled
-        digest.update(block)
+        digest.update(file.read(min(BLOCK_BYTES, size_bytes - start)))
     return digest
 
 
