@@ -29,7 +29,7 @@ from unique_ports import free_port
 
 NODE = ".local/state/roost/node"
 ENTRY = """[models.m{number}]
-command = "python {support}/stand_ins/chatty_server.py {{port}} {{file}}"
+command = ["python", "{support}/stand_ins/chatty_server.py", "{{port}}", "{{file}}"]
 source = "http://10.77.1.10:7001/m{number}.bin"
 size = "100MB"
 """
@@ -108,9 +108,9 @@ def dial_out(folder: Path, stack: ExitStack, rounds: int) -> None:
     for words in (("init", folder), ("add", folder, "worker", "w"), ("add", folder, "gateway", "g")):
         subprocess.run([*certs, *words, "--host", "localhost", "--host", "127.0.0.1"], check=True, capture_output=True)
     settings = {"ROOST_WORKER_NODE_ID": "w"}
-    for prefix, holder in {"COORDINATOR": "coordinator", "WORKER": "worker-w", "GATEWAY_CLUSTER": "gateway-g"}.items():
+    for prefix, holder in {"COORDINATOR_TLS": "coordinator", "WORKER_TLS": "worker-w", "GATEWAY_CLUSTER": "gateway-g"}.items():
         files = {"CERTIFICATE": f"{holder}.pem", "KEY": f"{holder}.key", "AUTHORITY": "authority.pem"}
-        settings |= {f"ROOST_{prefix}_TLS_{kind}": str(folder / name) for kind, name in files.items()}
+        settings |= {f"ROOST_{prefix}_{kind}": str(folder / name) for kind, name in files.items()}
     server, clusters = free_port(), []
     stack.enter_context(request_path.process(folder / "server.log", sys.executable, request_path.__file__, "--serve", server))
     for advertised in (f"127.0.0.1:{free_port()}", ""):  # a closed port stands in for NAT

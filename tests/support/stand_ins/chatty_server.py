@@ -22,7 +22,7 @@ def words(count: int) -> Iterator[object]:
 
 def answer(call):
     call.server.received.clear()
-    call.stream(words(json.loads(call.request_seen.body).get("max_tokens", 1)))
+    call.stream(words(json.loads(call.request_seen.body or "{}").get("max_tokens", 1)))
 
 
 if __name__ == "__main__":
