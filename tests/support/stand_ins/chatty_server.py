@@ -2,6 +2,7 @@
 
 import json
 import secrets
+import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -26,6 +27,7 @@ def answer(call):
 
 
 if __name__ == "__main__":
+    socket.getfqdn = str  # a host without a name server would wait for one
     with ScriptedServer(("", int(sys.argv[1])), ScriptedHandler) as server:
         server.owner, server.received, server.script = "vllm", [], answer
         print("ready", flush=True)
