@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.cli.certificates import certificate_pem, new_key
-from roost.cli.enrolment import errors, first_machine, joined_machine, messages
+from roost.cli.enrolment import errors, first_machine, joined_machine, messages, own_hosts
 from roost.cli.enrolment.client import EnrolmentClient
 from roost.cli.enrolment.commands import INIT_DEFAULTS, stored_database
 from roost.cli.enrolment.compose_server import config_of
@@ -510,3 +510,11 @@ def test_a_machine_cannot_join_as_a_service_of_the_compose_cluster(tmp_path, nam
             first.join(name, host)
         first.join("b", "10.0.0.3")
         assert list(first.nodes()) == ["b"]
+
+
+def test_a_former_address_is_dropped_once_no_machine_uses_it(first, monkeypatch):
+    monkeypatch.setattr(own_hosts, "is_lost", lambda host: host == "10.0.0.1")
+    saved = first_machine.merged_config(first.folder, INIT_DEFAULTS, {})
+    moved = saved.model_copy(update={"hosts": ("10.0.0.20", "10.0.0.1"), "address_origin": own_hosts.DETECTED})
+    with first.folder.registry() as registry:
+        assert own_hosts.choose_hosts(moved, (), registry).hosts == ("10.0.0.20",)

@@ -16,10 +16,11 @@ from secured_cluster import Cluster, wait_until
 from unique_ports import free_port
 
 from roost.client import RoostClient
+from roost.client.transport import worker_channels
 from roost.cluster.errors import NotAllowed
 from roost.service.errors import from_rpc_error
 from roost.service.rpc.channels import open_channel
-from roost.service.rpc.dial_out import dial
+from roost.service.rpc.dial_out import PREFIX, dial
 from roost.service.rpc.server_tls import server_context
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc
 
@@ -68,6 +69,20 @@ class Site(Cluster):
     def kill(self, name):
         self.processes[name].kill()
         self.processes[name].wait()
+
+
+async def forward_port(port, target):
+    async def copy(reader, writer):
+        with suppress(OSError), closing(writer):
+            while data := await reader.read(65536):
+                writer.write(data)
+
+    async def carry(reader, writer):
+        with suppress(OSError), closing(writer):
+            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", target)
+            await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
+
+    return await asyncio.start_server(carry, "127.0.0.1", port)
 
 
 @pytest.fixture
@@ -130,21 +145,12 @@ def test_a_worker_that_cannot_dial_out_gets_nothing_until_it_is_reached(site):
         assert site.roost("load", "small", certificate="operator").returncode
         assert not site.workers()["closed"]["models"]
 
-    async def forward_port():
-        async def copy(reader, writer):
-            with suppress(OSError), closing(writer):
-                while data := await reader.read(65536):
-                    writer.write(data)
-
-        async def carry(reader, writer):
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", site.ports["closed"])
-            await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
-
-        async with await asyncio.start_server(carry, "127.0.0.1", port):
+    async def open_port():
+        async with await forward_port(port, site.ports["closed"]):
             await asyncio.to_thread(wait_until, lambda: site.chat() == "closed")
             await asyncio.to_thread(site.kill, "closed")
 
-    asyncio.run(forward_port())
+    asyncio.run(open_port())
 
 
 def test_a_worker_at_anothers_address_does_not_get_its_requests(site):
@@ -184,3 +190,39 @@ async def test_only_a_workers_certificate_is_taken_for_a_worker(site):
                 await coordinator_pb2_grpc.CoordinatorStub(channel).DialOut(coordinator_pb2.DialOutRequest(worker_id="home", port=port))
         assert from_rpc_error(refusal.value).reason == NotAllowed.reason
     assert site.chat() == "home"
+
+
+def test_a_worker_dials_a_lost_gateway_again_without_the_coordinator(site):
+    site.coordinator()
+    site.gateway()
+    site.worker("home")
+    site.await_reach("home", "dial_out")
+    site.kill("coordinator")
+    site.kill("gateway")
+    with socket.create_server(("127.0.0.1", site.ports["gateway"])) as successor:
+        successor.settimeout(HANG_TIMEOUT_S)
+        with successor.accept()[0] as connection:
+            assert connection.recv(len(PREFIX), socket.MSG_WAITALL) == PREFIX
+
+
+def test_a_new_process_takes_over_from_one_that_is_still_connected(site):
+    site.coordinator()
+    site.gateway()
+    site.worker("home")
+    site.await_reach("home", "dial_out")
+    assert site.chat() == "home"
+    site.worker("successor", "--node-id=home", *site.tls_flags("home"))
+    wait_until(lambda: site.chat() == "home" and "model_loaded" in site.log("successor"))
+
+
+async def test_a_port_that_opens_later_is_used(site, monkeypatch):
+    monkeypatch.setattr(worker_channels, "RECHECK_S", 0.05)
+    site.coordinator()
+    site.worker("home", port=(port := free_port()))
+    async with RoostClient(site.address(), tls=site.tls()) as client:
+        await client.generate_text("small", "Hi", max_tokens=1)
+        is_direct = asyncio.Event()
+        client.worker_channels.on_probe = lambda result: result.reach or is_direct.set()
+        async with await forward_port(port, site.ports["home"]):
+            await is_direct.wait()
+            await asyncio.to_thread(site.kill, "home")

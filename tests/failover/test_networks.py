@@ -30,6 +30,10 @@ def test_two_homes_with_one_private_address_serve_and_survive_restarts(network):
     assert network.roost("generate at-b Hi --max-tokens 2").split()  # no gateway, so through the coordinator
     network.roost("doctor")
 
+    homes[1].readdress("10.77.2.9")
+    eventually(lambda: network.chat("at-b") == "b")
+    assert "Traceback" not in terminals[1].output.read_text()
+
     terminals[0].stop()
     homes[0].readdress("10.77.2.7")  # as WSL2 does at every boot
     homes[0].start("roost join").printed("Ready")

@@ -26,7 +26,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
 from roost.service.auth.roles import Role
 from roost.service.files import SHARED
-from roost.service.process.addresses import join
+from roost.service.process.addresses import is_lost, join
 
 MAX_OTHER_SEEDS: Final = 4  # gossip seeds beside the first machine, for a restart while the first machine is down
 AuditFields = dict[str, object]
@@ -142,7 +142,8 @@ class CertificateIssuer:
         try:
             return self._grant(registry, holder, node)
         except AddressNotAllowed:
-            if not is_detected or node.source in node.hosts:
+            was_own = node.source in self._own_hosts and is_lost(node.source)
+            if not is_detected or (node.source in node.hosts and not was_own):
                 raise
         return self._grant(registry, _requested_holder(holder.name, (NO_ADDRESS,)), node.model_copy(update={"hosts": (NO_ADDRESS,)}))
 

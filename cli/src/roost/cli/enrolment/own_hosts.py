@@ -43,6 +43,9 @@ def choose_hosts(saved: FirstMachineConfig | None, given: Sequence[str], registr
         if not (address := _detect_address()):
             raise InvalidField("host", "cannot be detected, because this machine has no default route; give --host ADDRESS")
         return OwnHosts((address, *_host_name()), DETECTED)
+    if saved.address_origin == DETECTED:  # a former address may become another machine's
+        in_use = [host for host in saved.hosts[1:] if not is_lost(host) or registry.users_of(host)]
+        saved = saved.model_copy(update={"hosts": (saved.hosts[0], *in_use)})
     if not is_lost(saved.hosts[0]):
         return OwnHosts(saved.hosts, saved.address_origin if saved.address_origin == DETECTED else OWN)
     if saved.address_origin == DETECTED and (address := _detect_address()):

@@ -169,6 +169,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         )
         if dialled is not None:
             dialled.port, dialled.trust_domain = rpc.port, settings.trust_domain
+            dialled.shares_port = settings.share_ports
         await rpc.set_serving(True, LIVENESS, READINESS)
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)

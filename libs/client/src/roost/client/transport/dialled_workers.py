@@ -31,6 +31,7 @@ from roost.v1.coordinator_pb2_grpc import CoordinatorStub
 
 STEP_S: Final = 1.0  # for a ping's reply, or for the worker to dial in, before the next way is tried; a late one still counts
 ASK_S: Final = 2.0
+SHARED_PORT_DIALS: Final = 4  # each connection reaches any one of the gateways that share a port
 _NOT_SERVED: Final = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED)  # by a sidecar, or an older coordinator
 
 
@@ -43,7 +44,7 @@ class _Worker:
     has_connected: bool = False
 
     def adopt(self, connection: ClientConnection) -> None:
-        if self.relayed is not None:  # the worker itself retires its other connections
+        if self.relayed is not None:  # the worker itself limits its other connections
             self.relayed.close_when_idle()
         self.channel.adopt(connection)
         self.has_connected = True
@@ -54,6 +55,7 @@ class DialledWorkers:
 
     def __init__(self, coordinators: Sequence[Target], channels: ChannelCache, tls: TlsFiles) -> None:
         self.port = 0
+        self.shares_port = False
         self.trust_domain = "roost"
         self._coordinators = coordinators
         self._channels = channels
@@ -112,7 +114,8 @@ class DialledWorkers:
             if worker.channel.connection is not None and await asyncio.wait_for(worker.channel.connection.check(), STEP_S):
                 return
         if self.port:
-            await self._ask(worker_id, self.port)
+            for _ in range(SHARED_PORT_DIALS if self.shares_port else 1):
+                await self._ask(worker_id, self.port)
             with suppress(TimeoutError):
                 await asyncio.wait_for(worker.has_dialled.wait(), STEP_S)
                 return

@@ -33,6 +33,7 @@ BRIEF_S: Final = 0.25  # that a request waits for a worker whose last connection
 PROBE_GAP_S: Final = 1.0
 PROBE_TIMEOUT_S: Final = 60.0  # for a handshake, which a worker that is short of CPU takes long over
 PROBE_FOR_S: Final = 300.0  # after a worker's last failed call; it may have left for good
+RECHECK_S: Final = 60.0  # whether a worker that has dialled out can be called directly by now
 MAX_PROBES: Final = 32  # at once
 _READY: Final = grpc.ChannelConnectivity.READY
 
@@ -66,6 +67,7 @@ class WorkerChannels:
         self._indirect: set[str] = set()  # workers whose last connection was their own
         self._tolerated: dict[str, object] = {}  # direct connections whose certificate has another name, by worker
         self._probes: dict[str, _Probe] = {}
+        self._rechecks: dict[str, asyncio.TimerHandle] = {}
         self._probe_slots = asyncio.Semaphore(MAX_PROBES)
         self._is_closed = False
 
@@ -115,6 +117,8 @@ class WorkerChannels:
     async def close(self) -> None:
         """Close all channels, which ends any running calls."""
         self._is_closed = True
+        for timer in self._rechecks.values():
+            timer.cancel()
         probing = {each.task for each in self._probes.values() if each.task.cancel()}
         if probing:
             await asyncio.wait(probing)
@@ -182,6 +186,7 @@ class WorkerChannels:
                     await asyncio.wait({opening})
                 if _has_succeeded(opening) and not self._has_reached(direct, channel, worker_id):
                     self._indirect.add(worker_id)
+                    self._recheck_later(worker_id, address)
                     return cast("grpc.aio.Channel", opening.result())
             await asyncio.wait({direct})
             return self._settle(worker_id, address, channel, attempts)
@@ -189,6 +194,17 @@ class WorkerChannels:
             for attempt in attempts:
                 attempt.cancel()
                 attempt.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+    def _recheck_later(self, worker_id: str, address: str) -> None:
+        def recheck() -> None:
+            del self._rechecks[worker_id]
+            if worker_id in self._indirect and self._dialled is not None and self._dialled.channel(worker_id) is not None:
+                self.probe(worker_id, address)
+
+        if worker_id in self._rechecks:
+            self._rechecks.pop(worker_id).cancel()
+        if not has_no_address(address):
+            self._rechecks[worker_id] = asyncio.get_running_loop().call_later(RECHECK_S, recheck)
 
     def _settle(
         self, worker_id: str, address: str, channel: grpc.aio.Channel, attempts: Sequence[asyncio.Task[object]]

@@ -21,20 +21,21 @@ from roost.worker.tasks import wait_at_most
 
 RETRY_S: Final = 1.0
 MIN_GAP_S: Final = 0.1  # between two connections to a gateway
+CHECK_S: Final = 0.25  # whether a newer process has taken this worker's name
 GIVE_UP_S: Final = 600.0  # on a gateway that is gone; one that returns later asks again
-MAX_TASKS: Final = 512  # twice the gateways of a cluster
+MAX_PER_ADDRESS: Final = 8  # several gateways may share a port; a further connection replaces the oldest
+MAX_TASKS: Final = 2048
 
 log = get_logger()
 
 
 class Dialler:
-    """Runs the coordinators' requests to dial out. It does nothing until `server` is set, and stops while `is_superseded`."""
+    """Runs the coordinators' requests to dial out. It does nothing until `server` is set, and gives up once `is_superseded`."""
 
     def __init__(self) -> None:
         self.server: NativeListener | None = None
         self.is_superseded: Callable[[], bool] = lambda: False
-        self._asked: dict[tuple[str, int], asyncio.Event] = {}  # by gateway
-        self._tasks: set[asyncio.Task[object]] = set()
+        self._tasks: dict[asyncio.Task[None], tuple[str, int] | None] = {}  # with each one's gateway, oldest first
 
     def handle(self, command: DialOutCommand, coordinator: str) -> None:
         """Start what the coordinator at HOST:PORT has asked for."""
@@ -43,52 +44,52 @@ class Dialler:
         host, _, port = coordinator.rpartition(":")
         host = host.strip("[]")
         if not command.port:
-            self._start(self._open(host, int(port), command.ticket))
+            self._start(self._relay(host, int(port), command.ticket), None)
             return
         for gateway in dict.fromkeys([(command.host or host, command.port), (host, command.port)]):
-            if gateway in self._asked:
-                self._asked[gateway].set()
-            else:
-                self._asked[gateway] = asyncio.Event()
-                self._start(self._keep_open(gateway))
+            earlier = [task for task, each in self._tasks.items() if each == gateway]
+            for task in earlier[: 1 - MAX_PER_ADDRESS]:
+                task.cancel()
+            self._start(self._keep_open(gateway, is_first=not earlier), gateway)
 
     async def aclose(self) -> None:
-        """Stop dialling. The server closes the connections."""
+        """Stop dialling. The connections close after their last calls."""
         self.server = None
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _start(self, work: Coroutine[None, None, object]) -> None:
+    def _start(self, work: Coroutine[None, None, None], gateway: tuple[str, int] | None) -> None:
         task = asyncio.create_task(work, name="dial-out")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = gateway
+        task.add_done_callback(self._tasks.pop)
 
-    async def _keep_open(self, gateway: tuple[str, int]) -> None:
-        """Replace the connection when it ends, and when the gateway asks again. A gateway that never responded is tried only once."""
-        asked = self._asked[gateway]
-        current: NativeConnection | None = None
+    async def _relay(self, host: str, port: int, ticket: bytes) -> None:
+        if (connection := await self._open(host, port, ticket)) is not None:
+            await self._hold(connection)
+
+    async def _keep_open(self, gateway: tuple[str, int], *, is_first: bool) -> None:
+        """Replace a connection whenever it ends. A gateway that never responded is tried only once."""
         give_up_at = 0.0
+        while not self.is_superseded():
+            if (connection := await self._open(*gateway, NO_TICKET)) is None:
+                if time.monotonic() > give_up_at:
+                    return
+                await asyncio.sleep(RETRY_S)
+                continue
+            if is_first and not give_up_at:
+                log.info("dialled_out", gateway=join(*gateway), why="it cannot call this worker directly")
+            await self._hold(connection)
+            give_up_at = time.monotonic() + GIVE_UP_S
+            await asyncio.sleep(MIN_GAP_S)
+
+    async def _hold(self, connection: NativeConnection) -> None:
+        """Wait until a connection ends. Its caller knows this worker only by name, so end it when another process has that."""
         try:
-            while not self.is_superseded():
-                asked.clear()
-                if (opened := await self._open(*gateway, NO_TICKET)) is None:
-                    if time.monotonic() > give_up_at and not asked.is_set():
-                        return
-                    await wait_at_most(RETRY_S, asked.wait())
-                    continue
-                if current is None:
-                    log.info("dialled_out", gateway=join(*gateway), why="it cannot call this worker directly")
-                else:
-                    current.drain()
-                current = opened
-                await _first_of(opened.retired, asked)
-                give_up_at = time.monotonic() + GIVE_UP_S
-                await asyncio.sleep(MIN_GAP_S)
+            while not (connection.retired.is_set() or self.is_superseded()):
+                await wait_at_most(CHECK_S, connection.retired.wait())
         finally:
-            del self._asked[gateway]
-            if current is not None:
-                current.drain()
+            connection.drain()
 
     async def _open(self, host: str, port: int, ticket: bytes) -> NativeConnection | None:
         if (server := self.server) is None:
@@ -99,12 +100,3 @@ class Dialler:
         except OSError as error:
             log.debug("dial_out_failed", target=join(host, port), why=repr(error))
             return None
-
-
-async def _first_of(*events: asyncio.Event) -> None:
-    waiting = [asyncio.create_task(each.wait()) for each in events]
-    try:
-        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in waiting:
-            task.cancel()

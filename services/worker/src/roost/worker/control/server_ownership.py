@@ -11,7 +11,7 @@ from typing import Final
 
 import grpc
 
-from roost.cluster.reach import has_no_address
+from roost.cluster.reach import is_called_directly
 from roost.service.peer_network import address_for_worker
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
@@ -85,7 +85,8 @@ class ServerOwnership:
     async def list_peers(self, links: Sequence[SchedulerLink]) -> dict[str, str]:
         """Return the addresses of the other live workers by name, as reported by the schedulers in `links`."""
         reports = await self.peer_reports(links)
-        return {name: address_for_worker(report) for name, report in reports.items() if not has_no_address(report.address)}
+        reachable = [each for each in reports.values() if each.peer_address or is_called_directly(each.address, each.reach)]
+        return {each.node_id: address_for_worker(each) for each in reachable}
 
     async def peer_reports(
         self, links: Sequence[SchedulerLink], *, with_suspects: bool = True, query: StateQuery = EVERYTHING

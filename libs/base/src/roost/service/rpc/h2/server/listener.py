@@ -92,7 +92,8 @@ class NativeListener:
 
     async def serve(self, dialled: socket.socket) -> NativeConnection:
         """Serve a connection that this process has opened, like one that it has accepted. Raises OSError if the TLS handshake fails."""
-        _, connection = await asyncio.get_running_loop().connect_accepted_socket(self._connection, dialled, ssl=self._context)
+        connection = self._connection()  # uvloop would return its TLS protocol instead
+        await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, dialled, ssl=self._context)
         return connection
 
     async def stop_listening(self) -> None:
