@@ -94,5 +94,6 @@ def test_the_first_machine_restarts_with_its_authority_settings_members_and_log(
 @pytest.mark.parametrize(("release", "roles"), [("de396cc3", ("worker", "sidecar")), ("d93fb81c", ("worker",))])
 def test_a_joined_machine_keeps_its_settings_and_certificates(stored, release, roles):
     path = with_new_keys(stored / release / "node", "node")
-    assert StateFolder(path).read("node.json", JoinedMachineConfig).model_dump(mode="json") == json.loads((path / "node.json").read_text())
+    config = StateFolder(path).read("node.json", JoinedMachineConfig)
+    assert config.model_dump(mode="json", exclude_unset=True) == json.loads((path / "node.json").read_text())
     assert all(loads(path, name, "node") for name in roles)

@@ -175,7 +175,7 @@ def test_composes_volumes_keep_their_authority_settings_members_and_tokens(files
     with_one_new_authority(first, [second], shift_to_age(hours=1))
     for folder, name, kind in ((first, "cluster.json", FirstMachineConfig), (second, "node.json", JoinedMachineConfig)):
         written = json.loads((folder / name).read_text())
-        assert written.items() <= StateFolder(folder).read(name, kind).model_dump(mode="json").items()
+        assert written.items() <= StateFolder(folder).read(name, kind).model_dump(mode="json", exclude_unset=True).items()
     assert members(first) == {"second": "192.0.2.11,192.0.2.11.roost.internal"}
 
     assert roost("certs", "add", first, "client", "later").returncode == 0

@@ -99,6 +99,8 @@ FULL = WorkerState(
     shared_ram_id="machine",
     shared_ram_bytes=90,
     gpu_state="lost",
+    reach="relay",
+    reach_problem="refused",
     gpu_names="card",
     gpu_problem="gpu1: GPU is lost",
     catalogue=(
@@ -127,6 +129,7 @@ FULL = WorkerState(
             cannot_generate=True,
             lacks_gpu=True,
             can_replicate=True,
+            is_auto_sized=True,
             file_bytes=7,
             why_too_large="it is",
             chosen_aliases=("chosen",),
@@ -217,7 +220,12 @@ def test_the_example_sets_every_field():
 
 @pytest.mark.parametrize(
     ("encoding", "left_out"),
-    [(through_protobuf, BOUNDS), (through_a_delta, BOUNDS), (through_a_recording, set()), (through_gossip, BOUNDS | PER_REQUEST)],
+    [
+        (through_protobuf, BOUNDS),
+        (through_a_delta, BOUNDS),
+        (through_a_recording, set()),
+        (through_gossip, BOUNDS | PER_REQUEST | {"reach", "reach_problem"}),
+    ],
 )
 def test_every_field_arrives_unless_it_is_left_out_on_purpose(encoding, left_out):
     sent, received = values_by_path(FULL), values_by_path(encoding())

@@ -7,7 +7,7 @@ from installed_servers import eventually
 pytestmark = pytest.mark.slow
 ENTRIES = {
     "vllm": ('preset = "vllm"', False),
-    "vllm-half": ('preset = "vllm"\nargs = ["--tool-call-parser", "hermes"]', False),
+    "vllm-half": ('preset = "vllm"\nargs = ["--tool-call-parser", "hermes"]', True),
     "vllm-parser": ('preset = "vllm"\nargs = ["--enable-auto-tool-choice", "--tool_call_parser=hermes"]', True),
     "vllm-config": ('preset = "vllm"\nargs = ["--config", "vllm.yaml"]', True),
     "sglang-command": ('command = ["python3", "-m", "sglang.launch_server", "--port", "{port}"]', False),

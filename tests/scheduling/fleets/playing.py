@@ -112,6 +112,9 @@ class Servers:
     def interrupted(self, req):
         self.batching.interrupted(req)
 
+    def load_of(self, _worker, _residency):
+        return 0.0, 0  # only a server that the worker sizes is asked
+
     def forget(self, worker):
         self.batching.forget(worker)
 

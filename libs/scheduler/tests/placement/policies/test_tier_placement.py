@@ -122,10 +122,11 @@ def test_a_sleeping_model_is_evicted_at_no_cost():
 
 def test_an_eviction_for_a_wake_up_is_cheaper_only_if_the_victim_can_sleep_too():
     other_engine = (BASES[0], replace(BASES[1], engine="command"))
+    timings = {"a": ModelTiming(1.0, LOAD_S, wake_time_s=WAKE_S), "b": ModelTiming(1.0, LOAD_S)}  # b has never slept
     decider = cluster(
-        worker("swaps", "b", stored={"a": ASLEEP}),
-        worker("unloads", "b", stored={"a": ASLEEP}, catalogue=other_engine),
-        worker("loads", "b", stored={"a": ON_DISK}),
+        worker("swaps", "b", stored={"a": ASLEEP}, timings=timings),
+        worker("unloads", "b", stored={"a": ASLEEP}, catalogue=other_engine, timings=timings),
+        worker("loads", "b", stored={"a": ON_DISK}, timings=timings),
         worker("elsewhere", "c"),
     )
     for _ in range(20):

@@ -74,6 +74,6 @@ def test_a_model_without_a_name_is_rejected_before_anything_is_done() -> None:
         command_from_wire(coordinator_pb2.Command(unload_model=coordinator_pb2.UnloadModelCommand()))
 
 
-def test_replicas_and_a_worker_exclude_each_other() -> None:
-    with pytest.raises(InvalidField, match="replicas"):
-        load_request_from_wire(coordinator_pb2.LoadModelRequest(model="m", replicas=2, worker_id="w"))
+def test_one_worker_may_be_asked_for_several_replicas() -> None:
+    request = load_request_from_wire(coordinator_pb2.LoadModelRequest(model="m", replicas=2, worker_id="w"))
+    assert (request.replicas, request.worker_id) == (2, "w")

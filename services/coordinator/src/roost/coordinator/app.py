@@ -30,7 +30,7 @@ from roost.coordinator.lease.kubernetes import LeaseElection, in_cluster_api_ser
 from roost.coordinator.lease.leadership import Leadership
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.reachability import Reachability
-from roost.coordinator.relay import Relay
+from roost.coordinator.relay import ConnectionRelay
 from roost.coordinator.servicer import CoordinatorServicer
 from roost.coordinator.settings import CoordinatorSettings
 from roost.coordinator.shadow_decisions import ShadowDecisions
@@ -179,7 +179,7 @@ class _Parts:
     config: ClusterConfig
     admin: ConfigServicer
     records: RecordsServicer
-    relay: Relay | None
+    relay: ConnectionRelay | None
 
 
 def _build(  # noqa: PLR0913 - the parts of a coordinator
@@ -248,7 +248,7 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
     first_sidecars = partial(_first_sidecars, sidecars)
     scheduler = SchedulerServicer(api, plane=scheduler_pb2.PLANE_CENTRAL, spans=spans, sidecars=first_sidecars)
     reachability = Reachability()
-    relay = Relay() if settings.front == "native" and settings.access.has_certificates else None
+    relay = ConnectionRelay() if settings.front == "native" and settings.access.has_certificates else None
     dial_requests = DialRequests(reachability, relay, settings.access.trust_domain)
     operator = CoordinatorServicer(
         events, connections, operations, sidecars, dial_requests=dial_requests, command_timeout_s=settings.command_timeout_s

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 from roost.cluster.errors import InvalidField, NotAllowed, WorkerUnreachable
 from roost.cluster.names import check_worker_name
 from roost.coordinator.reachability import Reachability, TrackedWorker
-from roost.coordinator.relay import Relay
+from roost.coordinator.relay import ConnectionRelay
 from roost.service.auth.callers import caller, is_local_peer
 from roost.service.auth.roles import Role
 from roost.service.rpc.outbox import StreamOutbox
@@ -23,7 +23,7 @@ MAX_PORT: Final = 65535
 class DialRequests:
     """Serves `Coordinator.DialOut`. `relay` is None if the server cannot tell relayed connections from others."""
 
-    def __init__(self, reachability: Reachability, relay: Relay | None, trust_domain: str) -> None:
+    def __init__(self, reachability: Reachability, relay: ConnectionRelay | None, trust_domain: str) -> None:
         self.outboxes: dict[str, StreamOutbox[ConnectResponse]] = {}  # of the workers that can dial out
         self.reachability = reachability
         self._relay = relay

@@ -56,7 +56,7 @@ class _End(asyncio.Protocol):
             self.other.transport.close()  # after what it has buffered
 
 
-class Relay:
+class ConnectionRelay:
     """Pairs the two connections that present a ticket."""
 
     def __init__(self) -> None:

@@ -362,14 +362,14 @@ class ModelHost:
                 load = partial(self._load_within_limits, engine, residency, recipe)
                 placed = partial(load, spec) if self.gpus is None else partial(self.gpus.load, residency, recipe, load)
                 model = await self.devices.load(residency, recipe, placed)
-        except ModelLoadFailed as error:
-            if self.corrections.failed(residency, first_line):
-                raise WrongMemoryEstimate(self._recipes[residency.name].holding, is_retry=False) from error
-            raise
         except SizesExceedLimits as error:
             self._recipes.set_size_report(recipe, error.report, has_loaded=False)
             log.info("load_replanned", model=spec.name, reported_bytes=[sum(each) for each in error.report])
             raise WrongMemoryEstimate(self._recipes[residency.name].holding, is_retry=False) from error
+        except ModelLoadFailed as error:
+            if self.corrections.failed(residency, first_line):
+                raise WrongMemoryEstimate(self._recipes[residency.name].holding, is_retry=False) from error
+            raise
         except TimeoutError:
             why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(residency.name)
             raise ModelLoadFailed(spec.name, why if output is None else output.with_last_lines(why)) from None

@@ -12,7 +12,7 @@ from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.worker.engines.command.gpu_flags import parallel_flags_of
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of, checkpoints_of, host_override
-from roost.worker.engines.server_flags import adds_priorities
+from roost.worker.engines.server_flags import adds_priorities, has_flag
 
 DEFAULT_HOST: Final = "127.0.0.1"
 PLACEHOLDERS: Final = (
@@ -218,11 +218,18 @@ def preset_parts(spec: ModelSpec) -> dict[str, str]:
         "context": preset.context_args if spec.context_tokens else "",
         "gpus": _gpu_args(spec),
         "priorities": preset.priority_args if adds_priorities(spec) else "",
-        "tools": f"{preset.tool_args} {spec.tool_parser}" if spec.tool_parser else "",
+        "tools": f"{preset.tool_args} {spec.tool_parser}" if spec.tool_parser else missing_tool_switch(spec),
         "sleep": preset.sleep_args if sleeps(spec) else "",
         "adapters": preset.adapters.args if spec.has_adapters and preset.adapters else "",
         "slots": preset.slot_args if has_managed_slots(spec) else "",
     }
+
+
+def missing_tool_switch(spec: ModelSpec) -> str:
+    """Return the flag without which vLLM ignores the tool parser in a preset's `args`, unless they decide that too."""
+    switch = "--enable-auto-tool-choice"
+    is_needed = not spec.command and switch in preset_of(spec).tool_args and has_flag(spec.args, "--tool-call-parser")
+    return switch if is_needed and not has_flag(spec.args, switch, "--no-enable-auto-tool-choice") else ""
 
 
 def _gpu_args(spec: ModelSpec) -> str:

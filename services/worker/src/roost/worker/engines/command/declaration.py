@@ -11,7 +11,15 @@ from roost.cluster.model_spec import COMMAND_KEYS, EngineKind, ModelSpec
 from roost.cluster.models.options import OptionRule, unknown_key
 from roost.cluster.models.sources import check_file_source, hub_file, is_hub_repository
 from roost.cluster.sizes import parse_size
-from roost.worker.engines.command.command_line import PLACEHOLDERS, CommandLine, host_of, preset_of, server_kind, template_of
+from roost.worker.engines.command.command_line import (
+    PLACEHOLDERS,
+    CommandLine,
+    host_of,
+    missing_tool_switch,
+    preset_of,
+    server_kind,
+    template_of,
+)
 from roost.worker.engines.command.presets import BATCHING_PARALLEL, NO_PRESET, PRESETS
 from roost.worker.engines.openai.declaration import SERVER_OPTIONS
 
@@ -117,7 +125,7 @@ def _can_grow_slots(spec: ModelSpec) -> bool:
 
 def _lacks_tools(spec: ModelSpec) -> bool:
     """Return whether the server cannot call tools: vLLM and SGLang need a parser for the model's format, and some presets have no chat."""
-    routes, words = preset_of(spec).routes, (*spec.command, *spec.args)
+    routes, words = preset_of(spec).routes, (*spec.command, *spec.args, missing_tool_switch(spec))
     flags = {word.partition("=")[0].replace("_", "-") for word in words}
     needed = {"vllm": {"--tool-call-parser", "--enable-auto-tool-choice"}, "sglang": {"--tool-call-parser"}}.get(server_kind(spec), set())
     return (routes is not None and "/v1/chat/completions" not in routes) or not (needed <= flags or "--config" in flags or spec.tool_parser)
