@@ -7,7 +7,7 @@
 #     docker build --build-arg SERVICE=gateway -t roost-gateway .
 #     docker build --build-arg SERVICE=client -t roost-client .
 #
-# SERVICE is a package extra (client uses `cli`), and EXTRAS lists more, comma-separated. Every service gets `traces`.
+# SERVICE is a package extra (client uses `cli`), and EXTRAS lists more, comma-separated. Every service gets `traces`, and the coordinator `cli`.
 # The `demo` extra contains model weights under the Gemma terms of use: never publish an image built with it.
 # GPU=cuda gives a worker the CUDA build of llama.cpp, for NVIDIA GPUs; see docs/gpus.md.
 # COMPILED=true compiles the core modules to C, which takes about 5 minutes. Releases do so for the coordinator, gateway and gossip images.
@@ -53,7 +53,7 @@ FROM tools AS builder
 ARG SERVICE
 ARG EXTRAS=""
 RUN python -m venv --without-pip /opt/roost && \
-    if [ "$SERVICE" = client ]; then role=cli; else role="$SERVICE,traces"; fi && \
+    if [ "$SERVICE" = client ]; then role=cli; elif [ "$SERVICE" = coordinator ]; then role=coordinator,traces,cli; else role="$SERVICE,traces"; fi && \
     tools/bin/uv pip install --quiet --python /opt/roost/bin/python --no-cache --compile-bytecode --only-binary :all: --constraint constraints.txt \
     "$(echo metadata/*.whl)[${role}${EXTRAS:+,$EXTRAS}]"
 # The CUDA wheel has the same version as the CPU wheel, hence --reinstall. It links to cudart and cuBLAS without bundling them.

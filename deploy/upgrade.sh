@@ -22,6 +22,29 @@ up_if_running() {
   done
 }
 
+# Have a worker load replacements for its replicas when it stops, and record them for its successor.
+announce_rollout() {
+  local container
+  for container in "$@"; do docker exec "$container" touch /tmp/roost-rollout || true; done
+}
+
+# Wait for the health service roost.Ready, which Kubernetes' probes use too. An older image does not have it.
+wait_until_ready() {
+  local container address said has_explained=false
+  for container in "$@"; do
+    address=$(docker inspect --format '{{range .Config.Healthcheck.Test}}{{println .}}{{end}}' "$container" | grep -m1 ':[0-9]*$') || continue
+    until said=$(docker exec "$container" python -m roost.service.healthcheck "$address" --service roost.Ready) || [[ $said != *NOT_SERVING* ]]; do
+      if docker logs "$container" 2>&1 | grep rollout_blocked >&2; then
+        echo "The upgrade has stopped, because a model that worked now fails. Correct that, and run this again." >&2
+        exit 1
+      fi
+      $has_explained || echo "Waiting until $(docker inspect --format '{{.Name}}' "$container") has its models or keys."
+      has_explained=true
+      sleep 2
+    done
+  done
+}
+
 remove() {
   docker stop "$@" >/dev/null
   docker rm "$@" >/dev/null
@@ -32,6 +55,7 @@ replace_extra_workers() {
   # shellcheck disable=SC2046  # split into one argument per container
   set -- $(docker compose ps --quiet worker)
   up --no-recreate --scale "worker=$(($# * 2))" worker
+  announce_rollout "$@"
   remove "$@"
 }
 
@@ -44,7 +68,7 @@ replace_shared_gateways() {
     up --no-recreate --scale "gateway=$#" gateway
     # On a shared port, the other gateway may have answered the health check.
     for new in $(docker compose ps --quiet gateway); do
-      [[ " $* " == *" $new "* ]] || wait_until_started "$new"
+      [[ " $* " == *" $new "* ]] || { wait_until_started "$new" && wait_until_ready "$new"; }
     done
   done
 }
@@ -93,13 +117,22 @@ if is_defined certificates; then docker compose up --no-deps --exit-code-from ce
 up_if_running coordinator coordinator-2 coordinator-3 enrolment renewal
 for number in 1 2 3; do
   if is_running "pod-$number" && is_running "worker-$number"; then
+    announce_rollout "$(docker compose ps --quiet "worker-$number")"
     docker compose stop "worker-$number" "sidecar-$number" # they need the pod's network to drain
     up "pod-$number" "sidecar-$number" "worker-$number"
+    wait_until_ready "$(docker compose ps --quiet "worker-$number")"
   else
     up_if_running "sidecar-$number"
   fi
 done
-up_if_running worker-1 worker-2 worker-3
+for service in worker-1 worker-2 worker-3; do
+  is_running "$service" || continue
+  old=$(docker compose ps --quiet "$service")
+  announce_rollout "$old"
+  up "$service"
+  docker exec "$old" rm -f /tmp/roost-rollout 2>/dev/null || true # it was up to date
+  wait_until_ready "$(docker compose ps --quiet "$service")"
+done
 if is_running worker; then replace_extra_workers; fi
 if is_running gateway-pod; then
   replace_shared_gateways

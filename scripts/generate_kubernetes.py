@@ -1,4 +1,6 @@
-"""Render the Helm chart to `deploy/kubernetes/base/roost.yaml`, for use without Helm. With `--check`, exit 1 if the file is out of date.
+"""Render the Helm chart to `deploy/kubernetes/base/roost.yaml`, for use without Helm. With `--check`, exit 1 if it is out of date.
+
+A chart cannot read outside its folder, so the rules and dashboards are copied into it too.
 
 Helm comes from scripts/install_kubernetes.sh, or else from PATH.
 """
@@ -6,6 +8,7 @@ Helm comes from scripts/install_kubernetes.sh, or else from PATH.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import shutil
 import subprocess
@@ -28,10 +31,22 @@ def rendered() -> str:
     return HEAD + subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
+def copy_monitoring(*, only_checks: bool) -> None:
+    for source in (*KUBERNETES.parent.glob("prometheus/rules/*.yml"), *KUBERNETES.parent.glob("grafana/dashboards/*.json")):
+        copy, text = KUBERNETES / "chart" / "files" / source.name, source.read_text("utf-8")
+        if source.suffix == ".json":
+            text = json.dumps(json.loads(text), separators=(",", ":")) + "\n"
+        if not only_checks:
+            copy.write_text(text, "utf-8")
+        elif not copy.exists() or copy.read_text("utf-8") != text:
+            sys.exit(f"the chart's copy of {source.name} is out of date; run: make kubernetes")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true")
     arguments = parser.parse_args()
+    copy_monitoring(only_checks=arguments.check)
     file, wanted = KUBERNETES / "base" / "roost.yaml", rendered()
     if not arguments.check:
         file.write_text(wanted, "utf-8")

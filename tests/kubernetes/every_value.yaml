@@ -7,6 +7,11 @@ coordinator:
   replicas: 2
   storage: 1Gi
   databaseSecret: roost-database
+  databaseSecretKey: uri
+  podLabels: {team: ml}
+  tolerations: [{key: system, operator: Exists}]
+  volumes: [{name: ca, secret: {secretName: database-ca}}]
+  volumeMounts: [{name: ca, mountPath: /database-ca}]
   env: [{name: ROOST_COORDINATOR_LOG_FORMAT, value: console}]
   envFrom: [{configMapRef: {name: telemetry}}]
 workers:
@@ -25,6 +30,11 @@ workers:
   sharedMemory: 1Gi
   volumes: [{name: shared, persistentVolumeClaim: {claimName: shared}}]
   volumeMounts: [{name: shared, mountPath: /shared, readOnly: true}]
+pools:
+  large:
+    count: 1
+    podAnnotations: {example.com/cost: high}
+    resources: {requests: {cpu: 7500m}, limits: {memory: 64Gi, nvidia.com/gpu: 4}}
 sidecars:
   env: [{name: SITE, value: "east-$(POD_NAME)"}]
 gateway:
@@ -32,13 +42,16 @@ gateway:
   service: LoadBalancer
   serviceAnnotations: {example.com/internal: "true"}
   preStopSeconds: 20
+  nodeSelector: {pool: system}
   drainSeconds: 3600
   tokens: roost-tokens
   env: [{name: ROOST_GATEWAY_ORIGINS, value: "https://chat.example.com"}]
 ingress:
   hosts: [llm.example.com, "*.llm.example.com"]
+  grpcHosts: [rpc.example.com]
   className: nginx
   tlsSecret: llm-tls
   annotations: {nginx.ingress.kubernetes.io/proxy-read-timeout: "3600"}
 dnsCacheSeconds: 5
+grafanaDashboards: true
 tls: {enabled: true, gatewayNames: [grpc.example.com]}

@@ -20,7 +20,7 @@ NO_HELM_3 = missing_programs("helm3")
 HELMS = ["helm", pytest.param("helm3", marks=pytest.mark.skipif(bool(NO_HELM_3), reason=NO_HELM_3))]
 RELEASED = Path(__file__).parents[1] / "compat/fixtures/b618f2f7/kubernetes"
 EVERY_VALUE = Path(__file__).with_name("every_value.yaml")
-WITHOUT_CRDS = ("--set", "podMonitors=false")
+WITHOUT_CRDS = ("--set", "podMonitors=false,prometheusRules=false")
 # A coordinator, with its service account in the folder given as the first argument instead of the pod's mount.
 COORDINATOR = """
 import functools, pathlib, runpy, sys

@@ -9,10 +9,12 @@ import pytest
 import yaml
 from kube_cluster import CHART, attempt_offline, missing_programs, render, run_offline
 
+from roost.cluster.readiness import pool_of
 from roost.gateway.settings import GatewaySettings
 from roost.service.auth.roles import Role, roles_for
 from roost.service.auth.tenants import read_tenants
 from roost.service.catalogue_file import read_catalogue
+from roost.service.process.rollout import MARK
 
 ABSENT = missing_programs("helm")
 RELEASED = Path(__file__).parents[1] / "compat/fixtures/b618f2f7/kubernetes"
@@ -56,7 +58,7 @@ def test_prometheus_gets_the_token_of_gateways_that_require_keys():
 
 
 def test_secrets_reach_the_worker_and_no_other_container():
-    assert [render(*EVERY_VALUE).count(name) for name in ("HF_TOKEN", "provider-keys")] == [1, 1]
+    assert [render(*EVERY_VALUE).count(name) for name in ("HF_TOKEN", "provider-keys")] == [2, 2]  # once in each pool
     [worker] = pod("worker", *EVERY_VALUE)["containers"]
     assert variables(worker)["HF_TOKEN"] == {"secretKeyRef": {"name": "hub", "key": "token"}}
     assert worker["envFrom"] == [{"secretRef": {"name": "provider-keys"}}]
@@ -116,7 +118,7 @@ def test_the_gateways_certificate_names_the_ingress_hosts_and_the_ingress_uses_h
 @pytest.mark.parametrize(("arguments", "seconds"), [((), 5), (EVERY_VALUE, 20), (("--set", "gateway.preStopSeconds=0"), 0)])
 def test_a_gateway_has_time_to_drain_after_its_pre_stop_delay(arguments, seconds):
     spec = pod("gateway", *arguments)
-    assert spec["containers"][0].get("lifecycle") == ({"preStop": {"exec": {"command": ["sleep", str(seconds)]}}} if seconds else None)
+    assert spec["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][-1].endswith(f'/{MARK}"; sleep {seconds}')
     assert spec["terminationGracePeriodSeconds"] > seconds + float(variables(spec["containers"][0])["ROOST_GATEWAY_DRAIN_TIMEOUT_S"])
 
 
@@ -142,7 +144,7 @@ def test_a_gateways_grace_period_follows_its_drain_timeout(arguments, seconds):
 def test_a_workers_grace_period_covers_the_answers_that_cannot_move(value, variable, seconds):
     spec = pod("worker", "--set", f"workers.drainSeconds={value}")
     assert variables(spec["containers"][0]).get("ROOST_WORKER_DRAIN_TIMEOUT_S") == variable
-    assert seconds + 300 < spec["terminationGracePeriodSeconds"] < seconds + 360
+    assert 2 * seconds + 300 < spec["terminationGracePeriodSeconds"] < 2 * seconds + 360
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
@@ -231,9 +233,90 @@ def test_the_values_of_the_previous_release_are_accepted(values):
         ("ingress.hosts={https://llm.example.com}", "hosts"),
         ("ingress.tlsSecret=llm-tls", "ingress.hosts"),
         ("tls.enabled=yes", "enabled"),
+        ("pools.A100.count=1", "A100"),
+        ("pools.gpu.count=many", "count"),
+        ("pools.gpu.count=0,pools.gpu.autoscaling.maxCount=2", "count"),
+        ("gateway.requireKeys=true,coordinator.replicas=3", "databaseSecret"),
+        ("ingress.hosts={a.example.com},ingress.grpcHosts={a.example.com}", "grpcHosts"),
     ],
 )
 def test_a_wrong_value_is_rejected_by_name(setting, named):
     done = attempt_offline("helm", "template", "roost", CHART, "--set", setting)
     assert done.returncode != 0
     assert named in done.stderr
+
+
+def test_a_pool_takes_what_it_lacks_from_workers_and_restarts_no_other_pod():
+    spec = pod("worker-large", *EVERY_VALUE)
+    [worker] = spec["containers"]
+    assert (spec["nodeSelector"], worker["resources"]["limits"]["nvidia.com/gpu"]) == ({"pool": "gpu"}, 4)
+    assert variables(worker)["ROOST_WORKER_ADVERTISE"] == "$(POD_NAME).roost-worker-large.roost.svc.cluster.local"
+    assert ("Service", "roost-worker-large") in objects(*EVERY_VALUE)
+    for component in ("coordinator", "worker", "gateway"):
+        assert pod(component, "--set", "pools.gpu.count=2") == pod(component)
+    assert "pools.gpu.cont" in warnings("--set", "pools.gpu.cont=2")[0]
+
+
+def test_without_default_workers_the_sidecars_of_the_pools_are_listed():
+    [gateway] = pod("gateway", "--set", "workers.count=0,pools.gpu.count=2")["containers"]
+    assert "/roost-worker-gpu-0.roost-worker-gpu." in variables(gateway)["ROOST_GATEWAY_CLUSTER"]
+
+
+def test_an_autoscaled_pool_follows_its_own_metric():
+    rendered = objects("--set", "pools.gpu.count=2,pools.gpu.autoscaling.maxCount=5")
+    scaled = rendered["ScaledObject", "roost-worker-gpu"]["spec"]
+    assert (scaled["minReplicaCount"], scaled["maxReplicaCount"]) == (2, 5)
+    assert f'pool="{pool_of("roost-worker-gpu-0")}"' in scaled["triggers"][0]["metadata"]["query"]
+    assert "replicas" not in rendered["StatefulSet", "roost-worker-gpu"]["spec"]
+    assert ("ScaledObject", "roost-worker") not in rendered
+
+
+@pytest.mark.parametrize(
+    ("setting", "threads"),
+    [("count=3", "2"), ("threads=0", "0"), ("threads=3", "3"), ("resources.requests.cpu=500m", "1"), ("resources.limits.cpu=7.5", "7")],
+)
+def test_threads_follow_the_cpus(setting, threads):
+    assert variables(pod("worker", "--set", f"workers.{setting}")["containers"][0])["ROOST_WORKER_THREADS"] == threads
+
+
+@pytest.mark.parametrize(("key", "component"), [("coordinator", "coordinator"), ("workers", "worker"), ("gateway", "gateway")])
+def test_every_service_takes_the_usual_pod_settings(key, component):
+    placement = {
+        "nodeSelector": {"zone": "a"},
+        "tolerations": [{"operator": "Exists"}],
+        "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "zone"}]}},
+        "topologySpreadConstraints": [{"maxSkew": 2, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule"}],
+        "priorityClassName": "high",
+        "serviceAccountName": "own",
+    }
+    metadata = {"podLabels": {"team": "ml", "app.kubernetes.io/name": "other"}, "podAnnotations": {"note": "1"}}
+    values = [f"--set-json={key}.{name}={json.dumps(value)}" for name, value in (placement | metadata).items()]
+    rendered = objects(*values, "--set", "coordinator.replicas=2,podSecurityContext.runAsNonRoot=true")
+    template = rendered["Deployment" if component == "gateway" else "StatefulSet", f"roost-{component}"]["spec"]["template"]
+    assert {name: template["spec"][name] for name in placement} == placement
+    assert {("team", "ml"), ("app.kubernetes.io/name", "roost")} <= template["metadata"]["labels"].items()
+    assert template["metadata"]["annotations"] == {"note": "1"}
+    assert "runAsUser" not in template["spec"]["securityContext"]
+
+
+def test_with_an_existing_secret_two_renderings_are_equal():
+    arguments = ("--set", "gateway.requireKeys=true,gateway.metricsTokenSecret=own,podMonitors=true")
+    assert render(*arguments) == render(*arguments)
+    assert volume_at(pod("gateway", *arguments), "/metrics-token")["secret"]["secretName"] == "own"
+
+
+def test_grpc_gets_an_ingress_or_a_route():
+    ingress = objects(*EVERY_VALUE)["Ingress", "roost-gateway-grpc"]
+    assert ingress["metadata"]["annotations"]["nginx.ingress.kubernetes.io/backend-protocol"] == "GRPCS"
+    assert ingress["spec"]["rules"][0]["http"]["paths"][0]["backend"]["service"]["port"] == {"name": "grpc"}
+    routed = objects(*EVERY_VALUE, "--set", "ingress.parentRefs[0].name=public")
+    assert routed["GRPCRoute", "roost-gateway"]["spec"]["rules"] == [{"backendRefs": [{"name": "roost-gateway", "port": 9080}]}]
+    assert {kind for kind, _ in routed} & {"Ingress", "HTTPRoute"} == {"HTTPRoute"}
+
+
+def test_the_chart_has_the_rules_and_dashboards_of_compose():
+    rendered, deploy = objects("--values", CHART.parent / "values/production.yaml"), CHART.parents[1]
+    groups = [group for file in sorted(deploy.glob("prometheus/rules/*.yml")) for group in yaml.safe_load(file.read_text())["groups"]]
+    assert rendered["PrometheusRule", "roost"]["spec"]["groups"] == groups
+    dashboards = {f"roost-{file.name}": json.loads(file.read_text()) for file in deploy.glob("grafana/dashboards/*.json")}
+    assert {name: json.loads(text) for name, text in rendered["ConfigMap", "roost-dashboards"]["data"].items()} == dashboards

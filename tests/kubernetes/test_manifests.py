@@ -40,6 +40,7 @@ SETTINGS: dict[str, type[ServiceSettings]] = {
 }
 CUSTOM_KINDS = {
     "PodMonitor": "prometheus_operator.v1",
+    "PrometheusRule": "prometheus_operator.v1",
     "Certificate": "cert_manager.v1",
     "ScaledObject": "keda.v1alpha1",
 }  # the module with each kind's schema
@@ -131,7 +132,7 @@ def test_every_object_is_valid_for_kubernetes(tools: Tools) -> None:
 @pytest.mark.parametrize("which", RENDERINGS)
 def test_every_pod_is_unprivileged_has_limits_and_probes_and_survives_node_maintenance(which: str) -> None:
     rendered = rendering(which)
-    budgets = [each["spec"]["selector"]["matchLabels"] for each in manifests(rendered) if each["kind"] == "PodDisruptionBudget"]
+    budgets = [each["spec"]["selector"] for each in manifests(rendered) if each["kind"] == "PodDisruptionBudget"]
     for workload in workloads(rendered):
         pod = workload["spec"]["template"]["spec"]
         assert pod["securityContext"]["runAsNonRoot"]
@@ -147,7 +148,12 @@ def test_every_pod_is_unprivileged_has_limits_and_probes_and_survives_node_maint
             assert container["resources"]["limits"]["memory"]
             assert {"startupProbe", "livenessProbe", "readinessProbe"} <= container.keys()
         if "coordinator" not in workload["metadata"]["name"]:  # there is one, and sidecars decide while it is away
-            assert workload["spec"]["selector"]["matchLabels"] in budgets
+            assert sum(selects(each, workload["spec"]["template"]["metadata"]["labels"]) for each in budgets) == 1
+
+
+def selects(selector: Manifest, labels: dict[str, str]) -> bool:
+    has_labels: bool = selector["matchLabels"].items() <= labels.items()
+    return has_labels and all(labels[each["key"]] in each["values"] for each in selector.get("matchExpressions", ()))
 
 
 @pytest.mark.parametrize("which", RENDERINGS)
@@ -185,11 +191,12 @@ def test_metrics_use_tls_when_the_cluster_does_and_prometheus_authenticates(whic
                 assert {shown["ca"]["secret"]["name"], shown["cert"]["secret"]["name"], shown["keySecret"]["name"]} == certificates
 
 
-def test_a_changed_catalogue_is_a_changed_pod() -> None:
-    def annotations(*values: str) -> list[object]:
-        return [each["spec"]["template"]["metadata"].get("annotations") for each in workloads(render(*values))]
+@pytest.mark.parametrize("has_coordinator", [True, False])
+def test_a_changed_catalogue_changes_pods_only_without_a_coordinator(*, has_coordinator: bool) -> None:
+    def pods(*values: str) -> list[object]:
+        return [each["spec"]["template"] for each in workloads(render("--set", f"coordinator.enabled={has_coordinator}".lower(), *values))]
 
-    assert annotations() != annotations("--set", "models=[models.other]")
+    assert (pods() == pods("--set", "models=[models.other]")) == has_coordinator
 
 
 def test_an_inference_pool_uses_the_gateway_as_picker_and_selects_the_worker_pods() -> None:

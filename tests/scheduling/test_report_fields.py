@@ -99,6 +99,8 @@ FULL = WorkerState(
     shared_ram_id="machine",
     shared_ram_bytes=90,
     gpu_state="lost",
+    readiness="blocked",
+    readiness_problem="it fails",
     reach="relay",
     reach_problem="refused",
     gpu_names="card",
@@ -224,7 +226,7 @@ def test_the_example_sets_every_field():
         (through_protobuf, BOUNDS),
         (through_a_delta, BOUNDS),
         (through_a_recording, set()),
-        (through_gossip, BOUNDS | PER_REQUEST | {"reach", "reach_problem"}),
+        (through_gossip, BOUNDS | PER_REQUEST | {"reach", "reach_problem", "readiness_problem"}),
     ],
 )
 def test_every_field_arrives_unless_it_is_left_out_on_purpose(encoding, left_out):

@@ -73,6 +73,23 @@ spec:
       app.kubernetes.io/component: worker
 
 ---
+# Source: roost/templates/coordinator.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: roost-operator
+  labels:
+    app.kubernetes.io/name: roost
+    app.kubernetes.io/instance: roost
+    app.kubernetes.io/component: coordinator
+data:
+  roost: |
+    #!/bin/sh
+    # Runs `roost` as an operator, against whichever coordinator leads.
+    export ROOST_COORDINATOR=roost-coordinator-0.roost-coordinator.roost.svc.cluster.local:9000
+    exec roost "$@"
+
+---
 # Source: roost/templates/models.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -138,7 +155,7 @@ spec:
     app.kubernetes.io/name: roost
     app.kubernetes.io/instance: roost
     app.kubernetes.io/component: gateway
-  ports: [{name: http, port: 8080}, {name: grpc, port: 9080}]
+  ports: [{name: http, port: 8080}, {name: grpc, port: 9080, appProtocol: kubernetes.io/h2c}]
 ---
 # Source: roost/templates/workers.yaml
 apiVersion: v1
@@ -169,6 +186,7 @@ metadata:
     app.kubernetes.io/component: gateway
 spec:
   replicas: 2
+  strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 0}} # a new pod may be unable to get the keys
   selector:
     matchLabels:
       app.kubernetes.io/name: roost
@@ -177,19 +195,20 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: roost
-        app.kubernetes.io/instance: roost
         app.kubernetes.io/component: gateway
+        app.kubernetes.io/instance: roost
+        app.kubernetes.io/name: roost
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
-      terminationGracePeriodSeconds: 1250 # preStop, the drain, the hand-over of stored responses, and time to exit
+        seccompProfile:
+          type: RuntimeDefault
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -199,6 +218,7 @@ spec:
               app.kubernetes.io/name: roost
               app.kubernetes.io/instance: roost
               app.kubernetes.io/component: gateway
+      terminationGracePeriodSeconds: 1250 # preStop, the drain, the hand-over of stored responses, and time to exit
       containers:
         - name: gateway
           image: roost-gateway:local
@@ -227,10 +247,10 @@ spec:
             tcpSocket: {port: 9080}
             periodSeconds: 10
           readinessProbe:
-            grpc: {port: 9080}
+            grpc: {port: 9080, service: roost.Ready}
             periodSeconds: 5
-          lifecycle: # the built-in sleep action needs Kubernetes 1.30
-            preStop: {exec: {command: [sleep, "5"]}}
+          lifecycle:
+            preStop: {exec: {command: [sh, -c, 'touch "${TMPDIR:-/tmp}/roost-rollout"; sleep 5']}}
           resources:
             limits:
               memory: 4Gi
@@ -266,19 +286,20 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: roost
-        app.kubernetes.io/instance: roost
         app.kubernetes.io/component: coordinator
-      annotations: {roost/models: "429debf0b3b16209"}
+        app.kubernetes.io/instance: roost
+        app.kubernetes.io/name: roost
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: coordinator
           image: roost-coordinator:local
@@ -317,13 +338,14 @@ spec:
               memory: 256Mi
           volumeMounts:
             - {name: models, mountPath: /etc/roost, readOnly: true}
+            - {name: operator, mountPath: /operator, readOnly: true}
             - {name: tmp, mountPath: /tmp}
             - {name: state, mountPath: /var/lib/roost/state}
       volumes:
         - {name: models, configMap: {name: roost-models}}
+        - {name: operator, configMap: {name: roost-operator, defaultMode: 0555}}
         - {name: tmp, emptyDir: {sizeLimit: 64Mi}} # a backup may pass through
         - {name: state, persistentVolumeClaim: {claimName: roost-coordinator}}
-
 ---
 # Source: roost/templates/workers.yaml
 apiVersion: apps/v1
@@ -347,20 +369,21 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: roost
-        app.kubernetes.io/instance: roost
         app.kubernetes.io/component: worker
-      annotations: {roost/models: "429debf0b3b16209"}
+        app.kubernetes.io/instance: roost
+        app.kubernetes.io/name: roost
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
-      terminationGracePeriodSeconds: 1515 # the drain, up to 300 s with --keep-conversations, and time to exit
+        seccompProfile:
+          type: RuntimeDefault
+      terminationGracePeriodSeconds: 2715 # the replacements, the drain, up to 300 s with --keep-conversations, and time to exit
       initContainers:
         - name: sidecar
           restartPolicy: Always # native sidecar: starts before the worker and stops after it
@@ -467,8 +490,10 @@ spec:
             tcpSocket: {port: 8001}
             periodSeconds: 10
           readinessProbe:
-            grpc: {port: 8001}
+            grpc: {port: 8001, service: roost.Ready}
             periodSeconds: 5
+          lifecycle:
+            preStop: {exec: {command: [sh, -c, 'touch "${TMPDIR:-/tmp}/roost-rollout"; sleep 0']}}
           resources:
             limits:
               memory: 4Gi

@@ -7,7 +7,8 @@ images:
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of Secrets with registry credentials
 
-# The model catalogue (models.toml) for all processes, beside the models in the database; see docs/models.md. A change restarts the workers.
+# The model catalogue (models.toml) for all processes, beside the models in the database; see docs/models.md. A change restarts no pod,
+# unless coordinator.enabled is false.
 models: |
   [models.qwen-small]
   source = "hf:Qwen/Qwen2.5-0.5B-Instruct-GGUF/qwen2.5-0.5b-instruct-q4_k_m.gguf"
@@ -22,17 +23,24 @@ coordinator:
   replicas: 1 # several replicas elect a leader through a Lease; without a leader, the sidecars schedule requests
   storage: 20Gi # a single coordinator's volume, of workers.storageClass, for its SQLite database and uploads; empty for none. To grow it, edit the claim
   databaseSecret: "" # Secret whose key `url` is a postgresql:// URL; without it, several replicas have no database (docs/managing.md)
+  databaseSecretKey: url # such as uri for CloudNativePG
   resources:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 512Mi}
   env: [] # as in a container; a variable replaces the chart's own of the same name. docs/configuration.md lists Roost's variables
   envFrom: []
 
+# coordinator, workers and gateway also take these, as in a pod: podLabels, podAnnotations, nodeSelector, tolerations, affinity,
+# topologySpreadConstraints, priorityClassName, serviceAccountName, volumes and volumeMounts.
+
 workers:
   image: "" # full name of another worker image, such as one that contains the servers of `command` and `preset` models
-  count: 3
+  count: 3 # with autoscaling, the fewest
+  autoscaling: # needs KEDA, and a Prometheus that scrapes the coordinator and adds the label `namespace`, as podMonitors do
+    maxCount: 0 # if above count, scale up to this many
+    prometheus: http://prometheus-operated.monitoring:9090
   slots: 0 # the most concurrent requests per worker; 0 for as many as its loaded models batch
-  threads: 2 # per model, to match requests.cpu; 0 for limits.cpu or, without one, all the node's physical cores
+  threads: "" # per model; empty for limits.cpu or else requests.cpu; 0 for limits.cpu or, without one, all the node's physical cores
   memory: "" # total memory for models, GPUs included, such as "6GB"; empty for 60% of the container's limit plus the GPUs
   resources:
     requests: {cpu: "2", memory: 4Gi}
@@ -50,6 +58,10 @@ workers:
   volumes: [] # more pod volumes, such as a shared claim with model files
   volumeMounts: [] # where the worker mounts them
 
+# More pools of workers, by name. Each has the keys of `workers`, and takes those that it lacks from there; its count defaults to 1.
+# Such as: {h100: {count: 2, image: "roost-worker:vllm", nodeSelector: {gpu: h100}, resources: {limits: {memory: 64Gi, nvidia.com/gpu: 4}}}}
+pools: {}
+
 sidecars:
   resources:
     requests: {cpu: 100m, memory: 64Mi}
@@ -66,14 +78,17 @@ gateway:
   drainSeconds: 1200 # time for requests to finish on shutdown; the pod ends as soon as they have
   requireKeys: false # reject clients without a key from `roost api-keys`; without tls.enabled, end TLS at your Ingress
   tokens: "" # Secret with the clients' tokens: key `tokens` is a file written by `roost token`, and key `prometheus` is the podMonitors' token; needs tls.enabled
+  metricsTokenSecret: "" # with requireKeys and without TLS: Secret whose key `token` is Prometheus's; empty makes a random one at each `helm template`
   resources:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 4Gi} # half is for requests: over 1,000 of 100,000 tokens
   env: []
   envFrom: []
 
-ingress: # for the gateway's HTTP port; with tls.enabled, the Ingress reaches it over HTTPS
+ingress: # for the gateway; with tls.enabled, the Ingress reaches it over TLS
   hosts: [] # DNS names; empty for no Ingress. With tls.enabled, the gateway's certificate includes them
+  grpcHosts: [] # other DNS names, for the gRPC API
+  parentRefs: [] # Gateways of the Gateway API, such as [{name: public}], for an HTTPRoute and a GRPCRoute instead of Ingresses
   className: "" # empty: the cluster's default
   tlsSecret: "" # Secret with the Ingress controller's certificate for the hosts
   annotations: {} # raise your controller's read timeout and body size limit here, and turn off its response buffering
@@ -86,5 +101,9 @@ tls:
 
 networkPolicy: true # only Roost pods can reach the coordinator, workers and sidecars; metrics stay open to the cluster
 podMonitors: false # for the Prometheus operator; with tls, scrapes use a client certificate
+prometheusRules: false # the recording rules and alerts, for the Prometheus operator
+grafanaDashboards: false # a ConfigMap with the label grafana_dashboard, which Grafana's sidecar loads
+monitoringLabels: {} # for those 3 kinds of objects, such as {release: kube-prometheus-stack}
+podSecurityContext: {} # replaces user, group and fsGroup 10001; on OpenShift, {runAsNonRoot: true}
 clusterDomain: cluster.local
 dnsCacheSeconds: 30 # how long your cluster's DNS caches a pod's address; rollouts of workers and coordinators wait this long after each pod

@@ -7,6 +7,5 @@ models: |
   limits = { context_tokens = 8192, max_tokens = 4096, parallel = 8 }
   options = { flash_attn = "on", cache_type_k = "q8_0", cache_type_v = "q8_0" }
 workers:
-  threads: 4
   resources: {requests: {cpu: "4", memory: 16Gi}, limits: {memory: 16Gi, nvidia.com/gpu: 1}}
   tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]

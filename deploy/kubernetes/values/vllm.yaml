@@ -9,7 +9,6 @@ models: |
   limits = { context_tokens = 4096 }
 workers:
   image: roost-worker:vllm
-  threads: 4
   resources: {requests: {cpu: "4", memory: 32Gi}, limits: {memory: 32Gi, nvidia.com/gpu: 1}}
   tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
   env: [{name: HF_TOKEN, valueFrom: {secretKeyRef: {name: roost-hub, key: token, optional: true}}}]

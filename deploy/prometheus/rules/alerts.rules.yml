@@ -168,6 +168,13 @@ groups:
           summary: "{{ $labels.worker }} has lost a GPU: {{ $labels.problem }}"
           description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
           runbook_url: docs/gpus.md#a-lost-gpu
+      - alert: RoostRolloutStopped
+        expr: (roost_rollout_stopped == 1) * on (instance) group_left (worker) instance:roost_worker:info
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.model }} worked, and now fails on {{ $labels.worker }}"
+          description: Its other replicas keep serving. `roost doctor` has the error; correct or undo the change.
+          runbook_url: docs/operations.md#rollouts
       - alert: RoostModelLoadsFailing
         # increase() ignores a counter's first sample, so a series younger than the window counts in full.
         expr: |

@@ -35,6 +35,7 @@ tests:
       - {eval_time: 9m, alertname: RoostQueueGrowing}
       - {eval_time: 9m, alertname: RoostModelLoadsFailing}
       - {eval_time: 9m, alertname: RoostGpuLost}
+      - {eval_time: 9m, alertname: RoostRolloutStopped}
       - {eval_time: 9m, alertname: RoostCacheThrashing}
       - {eval_time: 9m, alertname: RoostEventLoopLag}
       - {eval_time: 9m, alertname: RoostDecisionsSlow}
@@ -337,6 +338,22 @@ tests:
               description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
               runbook_url: docs/gpus.md#a-lost-gpu
       - {eval_time: 4m30s, alertname: RoostGpuLost}
+
+  - name: a stopped rollout names its model and its worker
+    interval: 5s
+    input_series:
+      - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x60}
+      - {series: 'roost_rollout_stopped{instance="10.0.0.1",model="chat"}', values: _x12 1x23 stale}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: RoostRolloutStopped
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1, model: chat}
+            exp_annotations:
+              summary: chat worked, and now fails on worker-1
+              description: Its other replicas keep serving. `roost doctor` has the error; correct or undo the change.
+              runbook_url: docs/operations.md#rollouts
+      - {eval_time: 4m30s, alertname: RoostRolloutStopped}
 
   - name: failed loads name the worker, also at a series' first sample
     interval: 5s

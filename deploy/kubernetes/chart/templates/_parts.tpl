@@ -6,17 +6,40 @@ app.kubernetes.io/instance: {{ .root.Release.Name }}
 app.kubernetes.io/component: {{ .component }}
 {{- end }}
 
-{{- /* Pod defaults: no privileges, a read-only root, and no Service environment variables, which could be mistaken for Roost settings. */}}
+{{- /* A pod's labels and annotations, given its `component` and that one's `values`. The chart's own labels and `annotations` win. */}}
+{{- define "roost.pod-metadata" -}}
+labels: {{- merge (include "roost.labels" . | fromYaml) (.values.podLabels | default dict) | toYaml | nindent 2 }}
+{{- with merge dict (.annotations | default dict) (.values.podAnnotations | default dict) }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- /* The user and the groups of every pod, as YAML. */}}
+{{- define "roost.identity" -}}
+{{ .Values.podSecurityContext | default (dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001) | toYaml }}
+{{- end }}
+
+{{- /* Pod defaults: no privileges, a read-only root, and no Service environment variables, which could be mistaken for Roost settings.
+The component's `values` place the pod. With `spreads`, its pods prefer different nodes. */}}
 {{- define "roost.pod" -}}
+{{- $restricted := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  seccompProfile: {type: RuntimeDefault}
-{{- with .Values.images.pullSecrets }}
+securityContext: {{- mergeOverwrite $restricted (include "roost.identity" .root | fromYaml) | toYaml | nindent 2 }}
+{{- range $key := list "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "priorityClassName" "runtimeClassName" "serviceAccountName" }}
+{{- with get $.values $key }}
+{{ dict $key . | toYaml }}
+{{- end }}
+{{- end }}
+{{- if and .spreads (not .values.topologySpreadConstraints) }}
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels: {{- include "roost.labels" . | nindent 8 }}
+{{- end }}
+{{- with .root.Values.images.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
   - {name: {{ quote . }}}
@@ -56,11 +79,52 @@ envFrom: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{- /* The `size` and `class` of the workers' volume claim template, as YAML. Kubernetes forbids changing the template of a StatefulSet, so
+{{- /* The worker pools, as a YAML list of `name`, `component` and `values`. A key of a pool replaces that of `workers` as a whole. */}}
+{{- define "roost.pools" -}}
+{{- $pools := list (dict "name" (printf "%s-worker" .Release.Name) "component" "worker" "values" .Values.workers) }}
+{{- range $pool, $own := .Values.pools }}
+{{- if kindIs "map" $own }}
+{{- $values := omit $.Values.workers "count" "autoscaling" }}
+{{- range $key, $value := $own }}{{ $_ := set $values $key $value }}{{ end }}
+{{- if not (hasKey $values "count") }}{{ $_ := set $values "count" 1 }}{{ end }}
+{{- $name := printf "%s-worker-%s" $.Release.Name $pool }}
+{{- if gt (len $name) 52 }}{{ fail (printf "pools: the name %s is too long for a StatefulSet; shorten it to 52 characters" $name) }}{{ end }}
+{{- $pools = append $pools (dict "name" $name "component" (printf "worker-%s" $pool) "values" $values) }}
+{{- end }}
+{{- end }}
+{{- toYaml $pools }}
+{{- end }}
+
+{{- /* Selects the workers of all pools. Each pool has its own component, because autoscalers refuse selectors that overlap. */}}
+{{- define "roost.all-workers" -}}
+{{- if .Values.pools -}}
+{{- $components := list }}
+{{- range include "roost.pools" . | fromYamlArray }}{{ $components = append $components .component }}{{ end -}}
+matchLabels: {app.kubernetes.io/name: roost, app.kubernetes.io/instance: {{ .Release.Name }}}
+matchExpressions: [{key: app.kubernetes.io/component, operator: In, values: {{ toJson $components }}}]
+{{- else -}}
+matchLabels: {{- include "roost.labels" (dict "root" . "component" "worker") | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- /* "true" if the coordinators have a database, or may get one from their variables. */}}
+{{- define "roost.has-database" -}}
+{{- $coordinator := .Values.coordinator }}
+{{- $is_set := or $coordinator.databaseSecret $coordinator.envFrom (contains "ROOST_COORDINATOR_DATABASE" (toJson $coordinator.env)) }}
+{{- if and $coordinator.enabled (or $is_set (include "roost.coordinator-storage" .)) }}true{{ end }}
+{{- end }}
+
+{{- /* Tells the process that its stop is part of a rollout, and then waits for `seconds`. */}}
+{{- define "roost.pre-stop" -}}
+lifecycle:
+  preStop: {exec: {command: [sh, -c, 'touch "${TMPDIR:-/tmp}/roost-rollout"; sleep {{ .seconds }}']}}
+{{- end }}
+
+{{- /* The `size` and `class` of a pool's volume claim template, as YAML. Kubernetes forbids changing the template of a StatefulSet, so
 an existing StatefulSet keeps its own. `pending` is then true if the values differ from it, and NOTES.txt explains how to apply them. */}}
 {{- define "roost.storage" -}}
-{{- $storage := dict "size" (toString .Values.workers.storage) "class" (.Values.workers.storageClass | default "" | toString) }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-worker" .Release.Name) }}
+{{- $storage := dict "size" (toString .values.storage) "class" (.values.storageClass | default "" | toString) }}
+{{- with lookup "apps/v1" "StatefulSet" .root.Release.Namespace .name }}
 {{- $claim := (first .spec.volumeClaimTemplates).spec }}
 {{- $live := dict "size" $claim.resources.requests.storage "class" ($claim.storageClassName | default "") }}
 {{- $resized := ne (include "roost.bytes" $live.size) (include "roost.bytes" $storage.size) }}
@@ -76,7 +140,7 @@ an existing StatefulSet keeps its own. `pending` is then true if the values diff
 {{- mulf (trimSuffix $unit .) (get $units $unit | default 1) }}
 {{- end }}
 
-{{- /* Readiness uses the health check. Startup and liveness only check the port, so that a draining process is not killed.
+{{- /* Readiness uses the health check, of `service` if that is given. Startup and liveness only check the port, so that a draining process is not killed.
 With `name`, startup also waits until DNS resolves that name to this pod. The final dot bypasses the pod's own hosts file. */}}
 {{- define "roost.probes" -}}
 startupProbe:
@@ -105,12 +169,15 @@ readinessProbe:
       - -m
       - roost.service.healthcheck
       - localhost:{{ .port }}
+      {{- with .service }}
+      - --service={{ . }}
+      {{- end }}
       - --tls-authority=/certificates/ca.crt
       - --tls-certificate=/certificates/tls.crt
       - --tls-key=/certificates/tls.key
   timeoutSeconds: 20 # starting Python takes seconds on a busy node
   {{- else }}
-  grpc: {port: {{ .port }}}
+  grpc: {port: {{ .port }}{{ with .service }}, service: {{ . }}{{ end }}}
   {{- end }}
   periodSeconds: 5
 {{- end }}
@@ -146,7 +213,9 @@ readinessProbe:
       csi.cert-manager.io/ip-sans: "127.0.0.1"
       csi.cert-manager.io/uri-sans: "spiffe://{{ .root.Values.tls.trustDomain }}/{{ .role }}/{{ .holder }}"
       csi.cert-manager.io/key-usages: "digital signature,server auth,client auth"
-      csi.cert-manager.io/fs-group: "10001"
+      {{- with (include "roost.identity" .root | fromYaml).fsGroup }}
+      csi.cert-manager.io/fs-group: {{ int . | quote }}
+      {{- end }}
 {{- end }}
 
 {{- /* A replaced pod keeps its name but not its address. A rollout therefore waits for DNS caches to expire before it takes the next pod. */}}
@@ -156,7 +225,7 @@ minReadySeconds: {{ hasKey .Values "dnsCacheSeconds" | ternary .Values.dnsCacheS
 
 {{- /* The host that a worker pod advertises. An IP address is never stale, but certificates can only name the pod. */}}
 {{- define "roost.advertised-host" -}}
-{{ if .Values.tls.enabled }}$(POD_NAME).{{ .Release.Name }}-worker.{{ include "roost.domain" . }}{{ else }}$(POD_IP){{ end }}
+{{ if .root.Values.tls.enabled }}$(POD_NAME).{{ .name }}.{{ include "roost.domain" .root }}{{ else }}$(POD_IP){{ end }}
 {{- end }}
 
 {{- /* The DNS name of a Service's pods, used by clients, certificates and peers. */}}
@@ -173,10 +242,13 @@ minReadySeconds: {{ hasKey .Values "dnsCacheSeconds" | ternary .Values.dnsCacheS
 {{- end -}}
 {{- end }}
 
-{{- /* The first 3 worker pods, whether or not they exist: a list that depended on workers.count would restart every pod when it changes. */}}
+{{- /* The first 3 worker pods, whether or not they exist: a list that depended on workers.count would restart every pod when it changes.
+Only if `workers` has no pods, those of the other pools are listed. */}}
 {{- define "roost.first-sidecars" -}}
-{{- $root := . -}}
-{{- range $number := until 3 -}}
-{{ if $number }},{{ end }}{{ $root.Release.Name }}-worker-{{ $number }}.{{ $root.Release.Name }}-worker.{{ include "roost.domain" $root }}
-{{- end -}}
+{{- $pools := include "roost.pools" . | fromYamlArray }}
+{{- $hosts := list }}
+{{- range $pool := ternary (rest $pools) (slice $pools 0 1) (and (gt (len $pools) 1) (eq (int .Values.workers.count) 0)) }}
+{{- range until 3 }}{{ $hosts = append $hosts (printf "%s-%d.%s.%s" $pool.name . $pool.name (include "roost.domain" $)) }}{{ end }}
+{{- end }}
+{{- join "," $hosts }}
 {{- end }}

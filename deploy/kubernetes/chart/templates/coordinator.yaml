@@ -3,6 +3,8 @@
 {{- $name := printf "%s-coordinator" .Release.Name }}
 {{- $domain := printf "%s.%s" $name (include "roost.domain" .) }}
 {{- $several := gt (int .Values.coordinator.replicas) 1 }}
+{{- $pod := dict "root" . "component" "coordinator" "values" .Values.coordinator "spreads" $several }}
+{{- $account := .Values.coordinator.serviceAccountName | default $name }}
 {{- $storage := include "roost.coordinator-storage" . }}
 {{- if $storage }}
 {{- /* Not a volumeClaimTemplate, which an existing StatefulSet cannot gain. An existing claim keeps its class and size. */}}
@@ -46,19 +48,11 @@ spec:
   selector:
     matchLabels: {{- include "roost.labels" $labels | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "roost.labels" $labels | nindent 8 }}
-      annotations: {roost/models: {{ .Values.models | sha256sum | trunc 16 | quote }}}
+    metadata: {{- include "roost.pod-metadata" $pod | nindent 6 }}
     spec:
-      {{- include "roost.pod" . | nindent 6 }}
-      {{- if $several }}
+      {{- include "roost.pod" $pod | nindent 6 }}
+      {{- if and $several (not .Values.coordinator.serviceAccountName) }}
       serviceAccountName: {{ $name }}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- include "roost.labels" $labels | nindent 14 }}
       {{- end }}
       containers:
         - name: coordinator
@@ -69,6 +63,7 @@ spec:
           resources: {{- toYaml .Values.coordinator.resources | nindent 12 }}
           volumeMounts:
             - {name: models, mountPath: /etc/roost, readOnly: true}
+            - {name: operator, mountPath: /operator, readOnly: true}
             - {name: tmp, mountPath: /tmp}
             {{- if $storage }}
             - {name: state, mountPath: /var/lib/roost/state}
@@ -81,9 +76,17 @@ spec:
             {{- end }}
             {{- if .Values.tls.enabled }}
             - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: operator-certificates, mountPath: /operator-certificates, readOnly: true}
+            {{- end }}
+            {{- with .Values.coordinator.volumeMounts }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
+        {{- with .Values.coordinator.volumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         - {name: models, configMap: {name: {{ .Release.Name }}-models}}
+        - {name: operator, configMap: {name: {{ .Release.Name }}-operator, defaultMode: 0555}}
         - {name: tmp, emptyDir: {sizeLimit: {{ ternary "64Mi" "4Gi" (empty .Values.coordinator.databaseSecret) }}}} # a backup may pass through
         {{- if $storage }}
         - {name: state, persistentVolumeClaim: {claimName: {{ $name }}}}
@@ -102,7 +105,23 @@ spec:
         {{- if .Values.tls.enabled }}
         {{- $names := printf "%s,%s,${POD_NAME}.%s" $name $domain $domain }}
         {{- include "roost.certificates" (dict "root" . "role" "coordinator" "holder" $name "names" $names) | nindent 8 }}
+        {{- include "roost.certificates" (dict "root" . "role" "operator" "holder" "kubectl" "names" $name "volume" "operator-certificates") | nindent 8 }}
         {{- end }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-operator
+  labels: {{- include "roost.labels" $labels | nindent 4 }}
+data:
+  roost: |
+    #!/bin/sh
+    # Runs `roost` as an operator, against whichever coordinator leads.
+    export ROOST_COORDINATOR={{ include "roost.coordinators" (dict "root" . "from" 0 "to" .Values.coordinator.replicas) }}
+    {{- if .Values.tls.enabled }}
+    export ROOST_TLS_AUTHORITY=/operator-certificates/ca.crt ROOST_TLS_CERTIFICATE=/operator-certificates/tls.crt ROOST_TLS_KEY=/operator-certificates/tls.key
+    {{- end }}
+    exec roost "$@"
 {{- if $several }}
 ---
 apiVersion: policy/v1
@@ -114,6 +133,7 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "roost.labels" $labels | nindent 6 }}
+{{- if not .Values.coordinator.serviceAccountName }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -121,6 +141,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "roost.labels" $labels | nindent 4 }}
 automountServiceAccountToken: false
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -137,7 +158,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "roost.labels" $labels | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
-subjects: [{kind: ServiceAccount, name: {{ $name }}}]
+subjects: [{kind: ServiceAccount, name: {{ $account }}}]
 {{- end }}
 {{- end }}
 
@@ -151,7 +172,7 @@ subjects: [{kind: ServiceAccount, name: {{ $name }}}]
 - {name: ROOST_COORDINATOR_STATE_DIR, value: /var/lib/roost/state}
 {{- end }}
 {{- if .Values.coordinator.databaseSecret }}
-- {name: ROOST_COORDINATOR_DATABASE, valueFrom: {secretKeyRef: {name: {{ quote .Values.coordinator.databaseSecret }}, key: url}}}
+- {name: ROOST_COORDINATOR_DATABASE, valueFrom: {secretKeyRef: {name: {{ quote .Values.coordinator.databaseSecret }}, key: {{ .Values.coordinator.databaseSecretKey | default "url" | quote }}}}}
 {{- else if include "roost.coordinator-storage" . }}
 - {name: ROOST_COORDINATOR_DATABASE, value: /var/lib/roost/state/roost.db}
 {{- end }}

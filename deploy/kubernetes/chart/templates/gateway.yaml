@@ -1,8 +1,12 @@
 {{- $labels := dict "root" . "component" "gateway" }}
 {{- $name := printf "%s-gateway" .Release.Name }}
+{{- $pod := dict "root" . "component" "gateway" "values" .Values.gateway "spreads" true }}
 {{- $preStop := int (dig "preStopSeconds" 5 .Values.gateway) }}
 {{- if and .Values.gateway.tokens (not .Values.tls.enabled) }}
 {{- fail "gateway.tokens needs tls.enabled=true: a gateway does not accept tokens in plain text" }}
+{{- end }}
+{{- if and .Values.gateway.requireKeys .Values.coordinator.enabled (not .Values.tls.enabled) (not (include "roost.has-database" .)) }}
+{{- fail "gateway.requireKeys needs a database for the keys: set coordinator.databaseSecret, or run one coordinator with storage" }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -15,7 +19,7 @@ metadata:
 spec:
   type: {{ .Values.gateway.service }}
   selector: {{- include "roost.labels" $labels | nindent 4 }}
-  ports: [{name: http, port: 8080{{ if .Values.tls.enabled }}, appProtocol: https{{ end }}}, {name: grpc, port: 9080}]
+  ports: [{name: http, port: 8080{{ if .Values.tls.enabled }}, appProtocol: https{{ end }}}, {name: grpc, port: 9080{{ if not .Values.tls.enabled }}, appProtocol: kubernetes.io/h2c{{ end }}}]
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -26,30 +30,21 @@ spec:
   {{- if le (int .Values.gateway.mostReplicas) (int .Values.gateway.replicas) }}
   replicas: {{ .Values.gateway.replicas }}
   {{- end }}
+  strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 0}} # a new pod may be unable to get the keys
   selector:
     matchLabels: {{- include "roost.labels" $labels | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "roost.labels" $labels | nindent 8 }}
+    metadata: {{- include "roost.pod-metadata" $pod | nindent 6 }}
     spec:
-      {{- include "roost.pod" . | nindent 6 }}
+      {{- include "roost.pod" $pod | nindent 6 }}
       terminationGracePeriodSeconds: {{ add $preStop (include "roost.gateway-drain" .) 45 }} # preStop, the drain, the hand-over of stored responses, and time to exit
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- include "roost.labels" $labels | nindent 14 }}
       containers:
         - name: gateway
           {{- include "roost.container" (dict "root" . "image" "gateway") | nindent 10 }}
           {{- include "roost.env" (dict "defaults" (include "roost.gateway-env" .) "values" .Values.gateway) | nindent 10 }}
           ports: [{name: http, containerPort: 8080}, {name: grpc, containerPort: 9080}, {name: metrics, containerPort: 9180}]
-          {{- include "roost.probes" (dict "root" . "port" 9080) | nindent 10 }}
-          {{- if $preStop }}
-          lifecycle: # the built-in sleep action needs Kubernetes 1.30
-            preStop: {exec: {command: [sleep, {{ quote $preStop }}]}}
-          {{- end }}
+          {{- include "roost.probes" (dict "root" . "port" 9080 "service" "roost.Ready") | nindent 10 }}
+          {{- include "roost.pre-stop" (dict "seconds" $preStop) | nindent 10 }}
           resources: {{- toYaml .Values.gateway.resources | nindent 12 }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
@@ -66,7 +61,13 @@ spec:
             {{- if .Values.gateway.tokens }}
             - {name: tokens, mountPath: /tokens, readOnly: true}
             {{- end }}
+            {{- with .Values.gateway.volumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
+        {{- with .Values.gateway.volumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
         - {name: state, emptyDir: {sizeLimit: 512Mi}} # survives a restart of the container, but not of the pod
         {{- if .Values.tenants }}
@@ -80,7 +81,7 @@ spec:
         {{- end }}
         {{- if .Values.tls.enabled }}
         {{- $names := list $name (printf "%s.%s.svc" $name .Release.Namespace) (printf "%s.%s" $name (include "roost.domain" .)) }}
-        {{- $names = concat $names ((.Values.ingress).hosts | default list) (.Values.tls.gatewayNames | default list) | uniq | join "," }}
+        {{- $names = concat $names ((.Values.ingress).hosts | default list) ((.Values.ingress).grpcHosts | default list) (.Values.tls.gatewayNames | default list) | uniq | join "," }}
         {{- include "roost.certificates" (dict "root" . "role" "gateway" "holder" $name "names" $names) | nindent 8 }}
         {{- end }}
 ---
@@ -106,7 +107,7 @@ spec:
   maxReplicas: {{ .Values.gateway.mostReplicas }}
   metrics: [{type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 70}}}]
 {{- end }}
-{{- with include "roost.metrics-secret" . }}
+{{- with ternary "" (include "roost.metrics-secret" .) (not (empty .Values.gateway.metricsTokenSecret)) }}
 {{- $token := dig "data" "token" (randAlphaNum 43 | b64enc) (lookup "v1" "Secret" $.Release.Namespace .) }}
 ---
 apiVersion: v1
@@ -120,7 +121,7 @@ data:
 
 {{- /* The name of the Secret with the token that Prometheus needs, if any. With TLS, it has a certificate or a token of gateway.tokens. */}}
 {{- define "roost.metrics-secret" }}
-{{- if and .Values.gateway.requireKeys (not .Values.tls.enabled) }}{{ .Release.Name }}-metrics-token{{ end }}
+{{- if and .Values.gateway.requireKeys (not .Values.tls.enabled) }}{{ .Values.gateway.metricsTokenSecret | default (printf "%s-metrics-token" .Release.Name) }}{{ end }}
 {{- end }}
 
 {{- /* The drain timeout in whole seconds. A variable in gateway.env overrides gateway.drainSeconds. */}}

@@ -1,3 +1,28 @@
+{{- $extra := .Values.monitoringLabels | default dict }}
+{{- if .Values.prometheusRules }}
+{{- $groups := list }}
+{{- range $path, $_ := .Files.Glob "files/*.rules.yml" }}{{ $groups = concat $groups ($.Files.Get $path | fromYaml).groups }}{{ end }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- merge (include "roost.labels" (dict "root" . "component" "prometheus") | fromYaml) $extra | toYaml | nindent 4 }}
+spec:
+  groups: {{- toYaml $groups | nindent 4 }}
+{{- end }}
+{{- if .Values.grafanaDashboards }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-dashboards
+  labels: {{- merge (include "roost.labels" (dict "root" . "component" "grafana") | fromYaml) $extra (dict "grafana_dashboard" "1") | toYaml | nindent 4 }}
+data:
+  {{- range $path, $_ := .Files.Glob "files/*.json" }}
+  roost-{{ base $path }}: {{ $.Files.Get $path | toJson }}
+  {{- end }}
+{{- end }}
 {{- if .Values.podMonitors }}
 {{- $shown := printf "%s-prometheus" .Release.Name }}
 {{- range $component := list "coordinator" "worker" "gateway" }}
@@ -6,10 +31,14 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ $.Release.Name }}-{{ $component }}
-  labels: {{- include "roost.labels" (dict "root" $ "component" $component) | nindent 4 }}
+  labels: {{- merge (include "roost.labels" (dict "root" $ "component" $component) | fromYaml) $extra | toYaml | nindent 4 }}
 spec:
   selector:
+    {{- if eq $component "worker" }}
+    {{- include "roost.all-workers" $ | nindent 4 }}
+    {{- else }}
     matchLabels: {{- include "roost.labels" (dict "root" $ "component" $component) | nindent 6 }}
+    {{- end }}
   podMetricsEndpoints:
     {{- range $port := ternary (list "metrics" "sidecar-metrics") (list "metrics") (eq $component "worker") }}
     - port: {{ $port }}

@@ -1,7 +1,15 @@
-{{- $labels := dict "root" . "component" "worker" }}
-{{- $name := printf "%s-worker" .Release.Name }}
-{{- $domain := printf "%s.%s" $name (include "roost.domain" .) }}
+{{- define "roost.pool" }}
+{{- $labels := dict "root" .root "component" .component }}
+{{- $name := .name }}
+{{- $domain := printf "%s.%s" $name (include "roost.domain" .root) }}
 {{- $storage := include "roost.storage" . | fromYaml }}
+{{- $autoscaling := .values.autoscaling | default dict }}
+{{- $scales := gt (int $autoscaling.maxCount) (int .values.count) }}
+{{- /* Without a coordinator, nothing gives the workers turns. Their file is then not updated in place, and a change replaces the pods. */}}
+{{- $follows_models := .root.Values.coordinator.enabled }}
+{{- $catalogue := ternary "mountPath: /etc/roost" "mountPath: /etc/roost/models.toml, subPath: models.toml" $follows_models }}
+{{- $annotations := ternary dict (dict "roost/models" (.root.Values.models | sha256sum | trunc 16)) $follows_models }}
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -19,84 +27,76 @@ metadata:
   name: {{ $name }}
   labels: {{- include "roost.labels" $labels | nindent 4 }}
 spec:
-  replicas: {{ .Values.workers.count }}
+  {{- if not $scales }}
+  replicas: {{ int .values.count }}
+  {{- end }}
   serviceName: {{ $name }}
   podManagementPolicy: Parallel
-  {{- include "roost.rollout-pause" . | nindent 2 }}
+  {{- include "roost.rollout-pause" .root | nindent 2 }}
   selector:
     matchLabels: {{- include "roost.labels" $labels | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "roost.labels" $labels | nindent 8 }}
-      annotations: {roost/models: {{ .Values.models | sha256sum | trunc 16 | quote }}}
+    metadata: {{- include "roost.pod-metadata" (dict "root" .root "component" .component "values" .values "annotations" $annotations) | nindent 6 }}
     spec:
       {{- include "roost.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add (include "roost.worker-drain" . | default 1200 | float64 | ceil) 315 }} # the drain, up to 300 s with --keep-conversations, and time to exit
-      {{- with .Values.workers.runtimeClassName }}
-      runtimeClassName: {{ quote . }}
-      {{- end }}
-      {{- with .Values.workers.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.workers.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      terminationGracePeriodSeconds: {{ add (mul 2 (include "roost.worker-drain" . | default 1200 | float64 | ceil)) 315 }} # the replacements, the drain, up to 300 s with --keep-conversations, and time to exit
       initContainers:
         - name: sidecar
           restartPolicy: Always # native sidecar: starts before the worker and stops after it
-          {{- include "roost.container" (dict "root" . "image" "gossip") | nindent 10 }}
-          {{- include "roost.env" (dict "defaults" (include "roost.sidecar-env" .) "values" .Values.sidecars) | nindent 10 }}
+          {{- include "roost.container" (dict "root" .root "image" "gossip") | nindent 10 }}
+          {{- include "roost.env" (dict "defaults" (include "roost.sidecar-env" .) "values" .root.Values.sidecars) | nindent 10 }}
           ports:
             - {name: scheduler, containerPort: 7846}
             - {name: gossip, containerPort: 7946, protocol: UDP}
             - {name: gossip-tcp, containerPort: 7946}
             - {name: sidecar-metrics, containerPort: 9201}
           {{- /* The worker starts after this startup probe passes, so it never advertises a name that leads to its predecessor. */}}
-          {{- include "roost.probes" (dict "root" . "port" 7846 "name" (ternary (printf "$POD_NAME.%s" $domain) "" .Values.tls.enabled)) | nindent 10 }}
-          resources: {{- toYaml .Values.sidecars.resources | nindent 12 }}
+          {{- include "roost.probes" (dict "root" .root "port" 7846 "name" (ternary (printf "$POD_NAME.%s" $domain) "" .root.Values.tls.enabled)) | nindent 10 }}
+          resources: {{- toYaml .root.Values.sidecars.resources | nindent 12 }}
           volumeMounts:
-            - {name: catalogue, mountPath: /etc/roost, readOnly: true}
+            - {name: catalogue, {{ $catalogue }}, readOnly: true}
             - {name: tmp, mountPath: /tmp}
-            {{- if .Values.tls.enabled }}
+            {{- if .root.Values.tls.enabled }}
             - {name: sidecar-certificates, mountPath: /certificates, readOnly: true}
             {{- end }}
       containers:
         - name: worker
-          {{- include "roost.container" (dict "root" . "image" "worker" "override" .Values.workers.image) | nindent 10 }}
-          {{- include "roost.env" (dict "defaults" (include "roost.worker-env" .) "values" .Values.workers) | nindent 10 }}
+          {{- include "roost.container" (dict "root" .root "image" "worker" "override" .values.image) | nindent 10 }}
+          {{- include "roost.env" (dict "defaults" (include "roost.worker-env" .) "values" .values) | nindent 10 }}
           ports: [{name: grpc, containerPort: 8001}, {name: metrics, containerPort: 9101}]
-          {{- include "roost.probes" (dict "root" . "port" 8001) | nindent 10 }}
-          resources: {{- toYaml .Values.workers.resources | nindent 12 }}
+          {{- include "roost.probes" (dict "root" .root "port" 8001 "service" "roost.Ready") | nindent 10 }}
+          {{- include "roost.pre-stop" (dict "seconds" 0) | nindent 10 }}
+          resources: {{- toYaml .values.resources | nindent 12 }}
           volumeMounts:
             - {name: files, mountPath: /var/lib/roost/models}
-            - {name: catalogue, mountPath: /etc/roost, readOnly: true}
+            - {name: catalogue, {{ $catalogue }}, readOnly: true}
             - {name: tmp, mountPath: /tmp}
-            {{- if .Values.tls.enabled }}
+            {{- if .root.Values.tls.enabled }}
             - {name: certificates, mountPath: /certificates, readOnly: true}
             {{- end }}
-            {{- if .Values.tenants }}
+            {{- if .root.Values.tenants }}
             - {name: tenants, mountPath: /tenants, readOnly: true}
             {{- end }}
-            {{- if .Values.workers.sharedMemory }}
+            {{- if .values.sharedMemory }}
             - {name: shared-memory, mountPath: /dev/shm}
             {{- end }}
-            {{- with .Values.workers.volumeMounts }}
+            {{- with .values.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
-        - {name: catalogue, configMap: {name: {{ .Release.Name }}-models}}
-        - {name: tmp, emptyDir: {sizeLimit: {{ .Values.workers.tmpSize | default "256Mi" }}}}
-        {{- if .Values.tenants }}
-        - {name: tenants, configMap: {name: {{ .Release.Name }}-tenants}}
+        - {name: catalogue, configMap: {name: {{ .root.Release.Name }}-models}}
+        - {name: tmp, emptyDir: {sizeLimit: {{ .values.tmpSize | default "256Mi" }}}}
+        {{- if .root.Values.tenants }}
+        - {name: tenants, configMap: {name: {{ .root.Release.Name }}-tenants}}
         {{- end }}
-        {{- with .Values.workers.sharedMemory }}
+        {{- with .values.sharedMemory }}
         - {name: shared-memory, emptyDir: {medium: Memory, sizeLimit: {{ . }}}}
         {{- end }}
-        {{- with .Values.workers.volumes }}
+        {{- with .values.volumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-        {{- if .Values.tls.enabled }}
-        {{- $holder := dict "root" . "holder" "${POD_NAME}" "names" (printf "${POD_NAME}.%s" $domain) }}
+        {{- if .root.Values.tls.enabled }}
+        {{- $holder := dict "root" .root "holder" "${POD_NAME}" "names" (printf "${POD_NAME}.%s" $domain) }}
         {{- include "roost.certificates" (merge (dict "role" "worker") $holder) | nindent 8 }}
         {{- include "roost.certificates" (merge (dict "role" "sidecar" "volume" "sidecar-certificates") $holder) | nindent 8 }}
         {{- end }}
@@ -108,16 +108,55 @@ spec:
         storageClassName: {{ quote . }}
         {{- end }}
         resources: {requests: {storage: {{ quote $storage.size }}}}
+{{- if $scales }}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
 metadata:
   name: {{ $name }}
   labels: {{- include "roost.labels" $labels | nindent 4 }}
 spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: StatefulSet, name: {{ $name }}}
+  {{- if lt (int .values.count) 1 }}{{ fail (printf "%s: autoscaling needs a count of at least 1, since only a running worker shows which models its pool can serve" $name) }}{{ end }}
+  {{- if not .root.Values.coordinator.enabled }}{{ fail "autoscaling needs coordinator.enabled, because the coordinator counts the workers that are wanted" }}{{ end }}
+  minReplicaCount: {{ int .values.count }}
+  maxReplicaCount: {{ int $autoscaling.maxCount }}
+  pollingInterval: 15
+  advanced:
+    horizontalPodAutoscalerConfig:
+      behavior: # remove one worker at a time, because its streams migrate to the remaining workers
+        scaleDown: {stabilizationWindowSeconds: 120, policies: [{type: Pods, value: 1, periodSeconds: 120}]}
+  triggers:
+    - type: prometheus
+      metadata:
+        serverAddress: {{ $autoscaling.prometheus | default (.root.Values.workers.autoscaling).prometheus | default "http://prometheus-operated.monitoring:9090" | quote }}
+        query: {{ printf "max(roost_pool_workers_wanted{namespace=%q,pool=%q})" .root.Release.Namespace $name | quote }}
+        threshold: "1" # the metric is a number of workers
+        ignoreNullValues: "false" # without the metric, the pool keeps its size
+{{- end }}
+{{- end }}
+
+{{- range include "roost.pools" . | fromYamlArray }}
+{{- include "roost.pool" (set . "root" $) }}
+{{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}-worker
+  labels: {{- include "roost.labels" (dict "root" . "component" "worker") | nindent 4 }}
+spec:
   maxUnavailable: 1
-  selector:
-    matchLabels: {{- include "roost.labels" $labels | nindent 6 }}
+  selector: {{- include "roost.all-workers" . | nindent 4 }}
+
+{{- /* The threads per model: as given, or else the whole CPUs of the limit or the request. */}}
+{{- define "roost.threads" }}
+{{- $cpu := ((.resources).limits).cpu | default ((.resources).requests).cpu | default 0 | toString }}
+{{- if not (or (kindIs "invalid" .threads) (eq (toString .threads) "")) }}{{ int .threads }}
+{{- else if eq $cpu "0" }}0
+{{- else }}{{ divf (trimSuffix "m" $cpu) (ternary 1000 1 (hasSuffix "m" $cpu)) | floor | max 1 }}
+{{- end }}
+{{- end }}
 
 {{- define "roost.sidecar-env" }}
 - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
@@ -125,12 +164,12 @@ spec:
 - {name: ROOST_GOSSIP_NODE_ID, value: $(POD_NAME)}
 - {name: ROOST_GOSSIP_ADVERTISE, value: $(POD_IP)}
 - {name: ROOST_GOSSIP_GRPC_ADVERTISE, value: {{ include "roost.advertised-host" . | quote }}}
-- {name: ROOST_GOSSIP_SEEDS, value: "{{ include "roost.first-sidecars" . | replace "," ":7946," }}:7946"}
-- {name: ROOST_GOSSIP_CLUSTER, value: {{ .Release.Name | quote }}}
+- {name: ROOST_GOSSIP_SEEDS, value: "{{ include "roost.first-sidecars" .root | replace "," ":7946," }}:7946"}
+- {name: ROOST_GOSSIP_CLUSTER, value: {{ .root.Release.Name | quote }}}
 - {name: ROOST_GOSSIP_MODELS, value: /etc/roost/models.toml}
 - {name: ROOST_GOSSIP_LOG_FORMAT, value: json}
-{{- include "roost.trust" (dict "root" . "as" "GOSSIP") | nindent 0 }}
-{{- if .Values.tls.enabled }}
+{{- include "roost.trust" (dict "root" .root "as" "GOSSIP") | nindent 0 }}
+{{- if .root.Values.tls.enabled }}
 - {name: ROOST_GOSSIP_PEER_TLS_AUTHORITY, value: /certificates/ca.crt}
 {{- end }}
 {{- end }}
@@ -141,27 +180,27 @@ spec:
 - {name: HOME, value: /var/lib/roost/models} # model servers keep downloads and compiled kernels under HOME
 - {name: ROOST_WORKER_NODE_ID, value: $(POD_NAME)}
 - {name: ROOST_WORKER_ADVERTISE, value: {{ include "roost.advertised-host" . | quote }}}
-- {name: ROOST_WORKER_COORDINATOR_HOST, value: {{ ternary (include "roost.coordinators" (dict "root" . "from" 0 "to" 1) | trimSuffix ":9000") "" .Values.coordinator.enabled | quote }}}
-{{- if and .Values.coordinator.enabled (gt (int .Values.coordinator.replicas) 1) }}
-- {name: ROOST_WORKER_FURTHER_COORDINATORS, value: {{ include "roost.coordinators" (dict "root" . "from" 1 "to" .Values.coordinator.replicas) | quote }}}
+- {name: ROOST_WORKER_COORDINATOR_HOST, value: {{ ternary (include "roost.coordinators" (dict "root" .root "from" 0 "to" 1) | trimSuffix ":9000") "" .root.Values.coordinator.enabled | quote }}}
+{{- if and .root.Values.coordinator.enabled (gt (int .root.Values.coordinator.replicas) 1) }}
+- {name: ROOST_WORKER_FURTHER_COORDINATORS, value: {{ include "roost.coordinators" (dict "root" .root "from" 1 "to" .root.Values.coordinator.replicas) | quote }}}
 {{- end }}
 - {name: ROOST_WORKER_SIDECAR, value: "127.0.0.1:7846"}
 - {name: ROOST_WORKER_MODELS, value: /etc/roost/models.toml}
 - {name: ROOST_WORKER_STATE_DIR, value: /var/lib/roost/models/.state}
-- {name: ROOST_WORKER_SLOTS, value: {{ .Values.workers.slots | quote }}}
-- {name: ROOST_WORKER_THREADS, value: {{ .Values.workers.threads | quote }}}
+- {name: ROOST_WORKER_SLOTS, value: {{ int .values.slots | quote }}}
+- {name: ROOST_WORKER_THREADS, value: {{ include "roost.threads" .values | quote }}}
 {{- with include "roost.worker-drain" . }}
 - {name: ROOST_WORKER_DRAIN_TIMEOUT_S, value: {{ quote . }}}
 {{- end }}
 - {name: ROOST_WORKER_LOG_FORMAT, value: json}
-{{- if .Values.tenants }}
+{{- if .root.Values.tenants }}
 - {name: ROOST_WORKER_TENANTS, value: /tenants/tenants.toml}
 {{- end }}
-{{- with .Values.workers.memory }}
-- {name: ROOST_WORKER_MEMORY, value: {{ . | quote }}}
+{{- with .values.memory }}
+- {name: ROOST_WORKER_MEMORY, value: {{ ternary (int64 .) . (kindIs "float64" .) | quote }}}
 {{- end }}
-{{- include "roost.trust" (dict "root" . "as" "WORKER") | nindent 0 }}
-{{- if .Values.tls.enabled }}
+{{- include "roost.trust" (dict "root" .root "as" "WORKER") | nindent 0 }}
+{{- if .root.Values.tls.enabled }}
 - {name: ROOST_WORKER_COORDINATOR_TLS_AUTHORITY, value: /certificates/ca.crt}
 - {name: ROOST_WORKER_SIDECAR_TLS_AUTHORITY, value: /certificates/ca.crt}
 {{- end }}
@@ -169,5 +208,5 @@ spec:
 
 {{- /* workers.drainSeconds as text, in which 0 counts as set. Empty for the worker's own defaults. */}}
 {{- define "roost.worker-drain" }}
-{{- if not (kindIs "invalid" .Values.workers.drainSeconds) }}{{ .Values.workers.drainSeconds }}{{ end }}
+{{- if not (kindIs "invalid" .values.drainSeconds) }}{{ .values.drainSeconds }}{{ end }}
 {{- end }}

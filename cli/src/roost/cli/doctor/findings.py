@@ -15,6 +15,7 @@ from roost.cluster.gpu_status import GPU_LOST, remedy_for
 from roost.cluster.models.replica_names import label_of, model_of
 from roost.cluster.models.replicas import labelled
 from roost.cluster.reach import REMEDY, UNREACHABLE, is_called_directly, status_of
+from roost.cluster.readiness import BLOCKED, BLOCKED_REMEDY
 from roost.cluster.worker_state import CacheCounters, Liveness, WorkerState
 from roost.service.catalogue_file import truncate_names
 from roost.v1.admin_pb2 import GetConfigStatusResponse
@@ -74,8 +75,7 @@ def _check_worker(worker: WorkerSnapshot, wall_s: float) -> Iterator[Finding]:
         yield broken(problem, "give each a unique --node-id")
     if state.gpu_state == GPU_LOST:
         yield broken(f"{name} has lost a GPU: {state.gpu_problem}", remedy_for(state.gpu_problem))
-    if state.is_draining:
-        yield warning(f"{name} is draining and accepts no new requests", f"`roost drain {name} --resume`, if this is unintended")
+    yield from _check_rollout(state)
     if worker.age_s > STALE_S:
         fix = "its event loop or its network is slow: check roost_event_loop_lag_seconds and the machine's load"
         yield warning(f"the last report from {name} is {worker.age_s:.1f} s old; workers report every second", fix)
@@ -92,6 +92,14 @@ def _check_worker(worker: WorkerSnapshot, wall_s: float) -> Iterator[Finding]:
         fix = "add workers, or replicas of the busiest models: `roost load MODEL --replicas N`"
         yield warning(f"{state.queue_depth} requests are queued on {name}, which has {state.slots} slots", fix)
     yield from _check_replicas(state)
+
+
+def _check_rollout(state: WorkerState) -> Iterator[Finding]:
+    name = state.node_id
+    if state.readiness == BLOCKED:
+        yield broken(f"a rollout has stopped at {name}: {state.readiness_problem or 'see its log'}", BLOCKED_REMEDY)
+    if state.is_draining:
+        yield warning(f"{name} is draining and accepts no new requests", f"`roost drain {name} --resume`, if this is unintended")
 
 
 def _check_replicas(state: WorkerState) -> Iterator[Finding]:

@@ -68,6 +68,7 @@ def worker_json(worker: WorkerSnapshot) -> dict[str, Json]:
         "gpu_utilization": state.gpu_utilization,
         "gpu_source": state.gpu_source.value,
         **attributes(state, "gpu_state", "gpu_names", "gpu_problem", "address", "reach", "reach_problem", "slots", "busy_slots"),
+        **attributes(state, "readiness", "readiness_problem"),
         "draining": state.is_draining,
         "memory_capacity_bytes": state.memory_capacity_bytes,
         "memory_used_bytes": state.memory_used_bytes,

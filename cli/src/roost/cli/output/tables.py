@@ -181,6 +181,8 @@ def residents_text(worker: WorkerSnapshot) -> str:
 
 def _liveness(worker: WorkerSnapshot) -> Text:
     text = status_of(worker.liveness.value, worker.state.reach) + (", draining" if worker.state.is_draining else "")
+    if worker.liveness is Liveness.LIVE and worker.state.readiness and not worker.state.is_draining:
+        text += f", {worker.state.readiness}"
     return Text(text, style=_STYLE_OF[worker.liveness])
 
 

@@ -17,7 +17,7 @@ from roost.cli.runner import print_stderr, run
 from roost.cli.storage.fetch_progress import download_bar
 from roost.cli.subcommands.services import exec_module
 from roost.client.errors import ClusterUnreachable
-from roost.client.pull import pull_model
+from roost.client.pull import pull_model, update_command
 from roost.cluster.errors import RoostError
 from roost.cluster.models.aliases import spelled
 from roost.cluster.models.hub_choice import names_of
@@ -72,6 +72,8 @@ def pull(
                 exec_module("roost.worker", prepare)
             for source in sources:
                 name = names_of(source)[0]
+                if update := await update_command(client, source):
+                    print(printable(f"The hub has a newer revision of {name}. To roll it out, one replica at a time: {update}"))
                 with download_bar(name, source) as show:
                     try:
                         async with aclosing(pull_model(client, source)) as steps:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable
+from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -16,10 +18,12 @@ from roost.cli.runner import print_json, print_stderr, run
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut, ClusterUnreachable
 from roost.client.results import ClusterState, WorkerSnapshot
-from roost.cluster.errors import UnknownWorker
+from roost.cluster.errors import ChangeRefused, RoostError, UnknownWorker
+from roost.cluster.readiness import BLOCKED, BLOCKED_REMEDY, RESTORING
 from roost.cluster.worker_state import Liveness
 
 POLL_S = 0.2
+EXPLAIN_S = 3.0
 RETURN_S = 120.0
 MOVE_S = 5.0  # after the grace period, the requests that can move have done so
 
@@ -62,7 +66,7 @@ def restart(
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Drain and restart workers one at a time, waiting for each to come back before the next."""
+    """Drain and restart workers one at a time, waiting for each to come back with its models before the next."""
     if bool(workers) == rolling:
         raise typer.BadParameter("name the workers, or use --rolling for all")
 
@@ -84,16 +88,20 @@ def restart(
 
 
 async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout_s: float | None) -> float:
-    """Restart a worker and return the seconds until it is live again. Raises UnknownWorker, WorkerUnreachable or CallTimedOut.
+    """Restart a worker and return the seconds until it is ready. Raises UnknownWorker, WorkerUnreachable, CallTimedOut, ChangeRefused.
 
-    Without `timeout_s`, the wait does not count while the worker finishes its requests.
+    Without `timeout_s`, the wait does not count while the worker finishes its requests or loads its models.
     """
     started = time.monotonic()
     before = _worker(await client.state(), name)
     if before is None:
         raise UnknownWorker(name)
+    if before.state.ready_models:
+        with suppress(RoostError, TimeoutError):  # as from an older scheduler; the drain reports any other cause
+            async with asyncio.timeout(timeout_s):
+                await _explaining(client.replace_replicas(name), f"loading replacements for the replicas of {name}")
     await client.drain_worker(name, grace_s=grace_s, restart=True)
-    deadline = started + (timeout_s or RETURN_S)
+    deadline = time.monotonic() + (timeout_s or RETURN_S)
     has_explained = False
     while time.monotonic() < deadline:
         await asyncio.sleep(POLL_S)
@@ -104,6 +112,7 @@ async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout
         if now is None or now.liveness is not Liveness.LIVE:
             continue
         if now.state.epoch != before.state.epoch:
+            await _explaining(_wait_ready(client, name, None if timeout_s is None else deadline), f"{name} is loading its models")
             return time.monotonic() - started
         unfinished = now.state.busy_slots + now.state.queue_depth
         if timeout_s is None and now.state.is_draining and unfinished:
@@ -112,6 +121,30 @@ async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout
                 has_explained = True
                 print_stderr(f"{name} is finishing {unfinished} request(s) that cannot move")
     raise CallTimedOut(f"the restart of {name}", timeout_s or RETURN_S)
+
+
+async def _wait_ready(client: RoostClient, name: str, deadline: float | None) -> None:
+    seen_at = began_at = time.monotonic()
+    while time.monotonic() < (deadline or seen_at + RETURN_S):
+        with suppress(ClusterUnreachable):
+            if (worker := _worker(await client.state(), name)) is not None and worker.liveness is Liveness.LIVE:
+                seen_at = time.monotonic()
+                if worker.state.readiness == BLOCKED:
+                    why = worker.state.readiness_problem or "see its log"
+                    raise ChangeRefused("rollout", f"has stopped, because a model now fails on {name} ({why}); {BLOCKED_REMEDY}")
+                if worker.state.readiness != RESTORING:
+                    return
+        await asyncio.sleep(POLL_S)
+    raise CallTimedOut(f"loading the models of {name}", time.monotonic() - began_at)
+
+
+async def _explaining(work: Awaitable[object], what: str) -> None:
+    """Await `work`, and say what it is if it takes long."""
+    notice = asyncio.get_running_loop().call_later(EXPLAIN_S, print_stderr, what)
+    try:
+        await work
+    finally:
+        notice.cancel()
 
 
 def _worker(cluster: ClusterState, name: str) -> WorkerSnapshot | None:

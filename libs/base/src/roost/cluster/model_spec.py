@@ -15,6 +15,7 @@ from unicodedata import normalize
 from roost.cluster.errors import InvalidField, message_of
 from roost.cluster.memory.pools import MAX_GPUS, Footprint
 from roost.cluster.models.auto_size import AutoSize
+from roost.cluster.models.hub_pin import HubPin
 from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.models.replica_names import MAX_REPLICATED_NAME, replica_name
@@ -189,6 +190,7 @@ class ModelSpec:
     - `replica`: set by a worker: the number of the replica that runs with these settings.
     - `auto_size`: set by a worker: the memory that it has chosen for a vLLM or SGLang server, if it has.
     - `tool_parser`, `lacks_priorities`: set by a worker: that server's parser for the model's tool calls, and that it takes no priorities.
+    - `hub_pin`: the revision that the cluster has fixed for a distributed model from the hub.
     - `size_limits`: set by a worker for a load whose sizes the engine is to report: the most bytes on each GPU, and then in RAM.
     """
 
@@ -240,6 +242,7 @@ class ModelSpec:
     auto_size: AutoSize | None = None
     tool_parser: str = ""
     lacks_priorities: bool = False
+    hub_pin: HubPin | None = None
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")

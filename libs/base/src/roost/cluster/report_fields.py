@@ -48,6 +48,8 @@ SCALAR_FIELDS: Final = (
     ScalarField("shared_ram_bytes", is_gossiped=True),
     ScalarField("reach"),
     ScalarField("reach_problem"),
+    ScalarField("readiness", is_gossiped=True),
+    ScalarField("readiness_problem"),
 )
 WIRE_NAMES: Final = {each.name: each.wire_name or each.name for each in SCALAR_FIELDS}
 GOSSIPED: Final = tuple(each.name for each in SCALAR_FIELDS if each.is_gossiped)

@@ -17,6 +17,7 @@ from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import MAX_STORED_MODELS, NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
 from roost.cluster.names import PRIORITIES, check_aliases, check_model_name, check_priority, check_worker_name
 from roost.cluster.reach import check_reach
+from roost.cluster.readiness import check_readiness
 from roost.cluster.values import value
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 
@@ -371,6 +372,8 @@ class WorkerState:
     shared_ram_bytes: int = 0  # that they may use together
     reach: str = ""  # see `roost.cluster.reach`; the coordinator sets it
     reach_problem: str = ""
+    readiness: str = ""  # see `roost.cluster.readiness`
+    readiness_problem: str = ""
 
     def __post_init__(self) -> None:
         check_worker_name(self.node_id)
@@ -395,6 +398,7 @@ class WorkerState:
         _check_ram_id(self.shared_ram_id)
         check_gpu_status(self.gpu_state, self.gpu_names, self.gpu_problem)
         check_reach(self.reach, self.reach_problem)
+        check_readiness(self.readiness, self.readiness_problem)
 
     def changes_from(self, before: WorkerState) -> ReportDelta | None:
         """Return which models changed between the worker's earlier report `before` and this one, or None if that is unknown."""

@@ -1809,6 +1809,50 @@ class CancelRequestResponse(_message.Message):
 Global___CancelRequestResponse: _TypeAlias = CancelRequestResponse  # noqa: Y015
 
 @_typing.final
+class InspectSourceRequest(_message.Message):
+    """A request to read a source."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    """An "hf:" source. Required."""
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectSourceRequest: _TypeAlias = InspectSourceRequest  # noqa: Y015
+
+@_typing.final
+class InspectSourceResponse(_message.Message):
+    """What a worker has read."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DETAILS_JSON_FIELD_NUMBER: _builtins.int
+    details_json: _builtins.str
+    """As ConfigEntry.details_json of a model that would be added now. "{}": no worker could reach the hub."""
+    def __init__(
+        self,
+        *,
+        details_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["details_json", b"details_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectSourceResponse: _TypeAlias = InspectSourceResponse  # noqa: Y015
+
+@_typing.final
 class ListQuantizationsRequest(_message.Message):
     """A request for a repository's quantizations."""
 

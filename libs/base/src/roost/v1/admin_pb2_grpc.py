@@ -120,6 +120,11 @@ class AdminStub:
                 request_serializer=roost_dot_v1_dot_admin__pb2.ListQuantizationsRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_admin__pb2.ListQuantizationsResponse.FromString,
                 _registered_method=True)
+        self.InspectSource = channel.unary_unary(
+                '/roost.v1.Admin/InspectSource',
+                request_serializer=roost_dot_v1_dot_admin__pb2.InspectSourceRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_admin__pb2.InspectSourceResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer:
@@ -245,6 +250,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def InspectSource(self, request, context):
+        """Has a worker read a hub source as it is now, such as to see whether it has a newer revision than a model's.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -332,6 +344,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListQuantizations,
                     request_deserializer=roost_dot_v1_dot_admin__pb2.ListQuantizationsRequest.FromString,
                     response_serializer=roost_dot_v1_dot_admin__pb2.ListQuantizationsResponse.SerializeToString,
+            ),
+            'InspectSource': grpc.unary_unary_rpc_method_handler(
+                    servicer.InspectSource,
+                    request_deserializer=roost_dot_v1_dot_admin__pb2.InspectSourceRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_admin__pb2.InspectSourceResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -794,6 +811,33 @@ class Admin:
             '/roost.v1.Admin/ListQuantizations',
             roost_dot_v1_dot_admin__pb2.ListQuantizationsRequest.SerializeToString,
             roost_dot_v1_dot_admin__pb2.ListQuantizationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def InspectSource(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Admin/InspectSource',
+            roost_dot_v1_dot_admin__pb2.InspectSourceRequest.SerializeToString,
+            roost_dot_v1_dot_admin__pb2.InspectSourceResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -67,6 +67,8 @@ class AdminStub:
     """Ends a running request with the error CANCELLED, without a failover. A client can end only its own."""
     ListQuantizations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListQuantizationsRequest, _admin_pb2.ListQuantizationsResponse]
     """Has a worker list the quantizations in a GGUF repository on the hub."""
+    InspectSource: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InspectSourceRequest, _admin_pb2.InspectSourceResponse]
+    """Has a worker read a hub source as it is now, such as to see whether it has a newer revision than a model's."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -107,6 +109,8 @@ class AdminAsyncStub(AdminStub):
     """Ends a running request with the error CANCELLED, without a failover. A client can end only its own."""
     ListQuantizations: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListQuantizationsRequest, _admin_pb2.ListQuantizationsResponse]  # type: ignore[assignment]
     """Has a worker list the quantizations in a GGUF repository on the hub."""
+    InspectSource: _aio.UnaryUnaryMultiCallable[_admin_pb2.InspectSourceRequest, _admin_pb2.InspectSourceResponse]  # type: ignore[assignment]
+    """Has a worker read a hub source as it is now, such as to see whether it has a newer revision than a model's."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     """Served by the leading coordinator. Writes need its --database, and are durable once they return."""
@@ -246,5 +250,13 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListQuantizationsResponse, _abc.Awaitable[_admin_pb2.ListQuantizationsResponse]]:
         """Has a worker list the quantizations in a GGUF repository on the hub."""
+
+    @_abc_1.abstractmethod
+    def InspectSource(
+        self,
+        request: _admin_pb2.InspectSourceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.InspectSourceResponse, _abc.Awaitable[_admin_pb2.InspectSourceResponse]]:
+        """Has a worker read a hub source as it is now, such as to see whether it has a newer revision than a model's."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

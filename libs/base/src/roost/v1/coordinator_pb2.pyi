@@ -701,6 +701,52 @@ class LoadModelResponse(_message.Message):
 Global___LoadModelResponse: _TypeAlias = LoadModelResponse  # noqa: Y015
 
 @_typing.final
+class ReplaceReplicasRequest(_message.Message):
+    """A request to replace a worker's replicas."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKER_ID_FIELD_NUMBER: _builtins.int
+    worker_id: _builtins.str
+    """The worker that is about to stop. Required. A worker can name only itself."""
+    def __init__(
+        self,
+        *,
+        worker_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["worker_id", b"worker_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceReplicasRequest: _TypeAlias = ReplaceReplicasRequest  # noqa: Y015
+
+@_typing.final
+class ReplaceReplicasResponse(_message.Message):
+    """The replacements. A replica for which there is no memory, or whose load fails, gets none."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUTCOMES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def outcomes(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkerOutcome]:
+        """One entry per load that has succeeded."""
+
+    def __init__(
+        self,
+        *,
+        outcomes: _abc.Iterable[Global___WorkerOutcome] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcomes", b"outcomes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceReplicasResponse: _TypeAlias = ReplaceReplicasResponse  # noqa: Y015
+
+@_typing.final
 class UnloadModelRequest(_message.Message):
     """A request to unload a model."""
 

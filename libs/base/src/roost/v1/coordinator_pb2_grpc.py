@@ -66,6 +66,11 @@ class CoordinatorStub:
                 request_serializer=roost_dot_v1_dot_coordinator__pb2.DrainWorkerRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_coordinator__pb2.DrainWorkerResponse.FromString,
                 _registered_method=True)
+        self.ReplaceReplicas = channel.unary_unary(
+                '/roost.v1.Coordinator/ReplaceReplicas',
+                request_serializer=roost_dot_v1_dot_coordinator__pb2.ReplaceReplicasRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_coordinator__pb2.ReplaceReplicasResponse.FromString,
+                _registered_method=True)
         self.Plan = channel.unary_unary(
                 '/roost.v1.Coordinator/Plan',
                 request_serializer=roost_dot_v1_dot_coordinator__pb2.PlanRequest.SerializeToString,
@@ -130,6 +135,13 @@ class CoordinatorServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReplaceReplicas(self, request, context):
+        """Prepares for a worker's stop: loads the replicas that would be missed into other workers' free memory, and returns when they are ready.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Plan(self, request, context):
         """Lists the loads and moves that the background plans would start, with reasons. Optionally executes them and waits.
         """
@@ -183,6 +195,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.DrainWorker,
                     request_deserializer=roost_dot_v1_dot_coordinator__pb2.DrainWorkerRequest.FromString,
                     response_serializer=roost_dot_v1_dot_coordinator__pb2.DrainWorkerResponse.SerializeToString,
+            ),
+            'ReplaceReplicas': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplaceReplicas,
+                    request_deserializer=roost_dot_v1_dot_coordinator__pb2.ReplaceReplicasRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_coordinator__pb2.ReplaceReplicasResponse.SerializeToString,
             ),
             'Plan': grpc.unary_unary_rpc_method_handler(
                     servicer.Plan,
@@ -364,6 +381,33 @@ class Coordinator:
             '/roost.v1.Coordinator/DrainWorker',
             roost_dot_v1_dot_coordinator__pb2.DrainWorkerRequest.SerializeToString,
             roost_dot_v1_dot_coordinator__pb2.DrainWorkerResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplaceReplicas(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Coordinator/ReplaceReplicas',
+            roost_dot_v1_dot_coordinator__pb2.ReplaceReplicasRequest.SerializeToString,
+            roost_dot_v1_dot_coordinator__pb2.ReplaceReplicasResponse.FromString,
             options,
             channel_credentials,
             insecure,

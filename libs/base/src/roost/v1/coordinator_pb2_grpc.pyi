@@ -47,6 +47,8 @@ class CoordinatorStub:
     """Makes a pinned model evictable, on one worker or on all. It stays loaded until its memory is needed."""
     DrainWorker: _grpc.UnaryUnaryMultiCallable[_coordinator_pb2.DrainWorkerRequest, _coordinator_pb2.DrainWorkerResponse]
     """Drains a worker (it finishes current requests and accepts no new ones), or ends the drain."""
+    ReplaceReplicas: _grpc.UnaryUnaryMultiCallable[_coordinator_pb2.ReplaceReplicasRequest, _coordinator_pb2.ReplaceReplicasResponse]
+    """Prepares for a worker's stop: loads the replicas that would be missed into other workers' free memory, and returns when they are ready."""
     Plan: _grpc.UnaryUnaryMultiCallable[_coordinator_pb2.PlanRequest, _coordinator_pb2.PlanResponse]
     """Lists the loads and moves that the background plans would start, with reasons. Optionally executes them and waits."""
     Forecast: _grpc.UnaryUnaryMultiCallable[_coordinator_pb2.ForecastRequest, _coordinator_pb2.ForecastResponse]
@@ -73,6 +75,8 @@ class CoordinatorAsyncStub(CoordinatorStub):
     """Makes a pinned model evictable, on one worker or on all. It stays loaded until its memory is needed."""
     DrainWorker: _aio.UnaryUnaryMultiCallable[_coordinator_pb2.DrainWorkerRequest, _coordinator_pb2.DrainWorkerResponse]  # type: ignore[assignment]
     """Drains a worker (it finishes current requests and accepts no new ones), or ends the drain."""
+    ReplaceReplicas: _aio.UnaryUnaryMultiCallable[_coordinator_pb2.ReplaceReplicasRequest, _coordinator_pb2.ReplaceReplicasResponse]  # type: ignore[assignment]
+    """Prepares for a worker's stop: loads the replicas that would be missed into other workers' free memory, and returns when they are ready."""
     Plan: _aio.UnaryUnaryMultiCallable[_coordinator_pb2.PlanRequest, _coordinator_pb2.PlanResponse]  # type: ignore[assignment]
     """Lists the loads and moves that the background plans would start, with reasons. Optionally executes them and waits."""
     Forecast: _aio.UnaryUnaryMultiCallable[_coordinator_pb2.ForecastRequest, _coordinator_pb2.ForecastResponse]  # type: ignore[assignment]
@@ -132,6 +136,14 @@ class CoordinatorServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_coordinator_pb2.DrainWorkerResponse, _abc.Awaitable[_coordinator_pb2.DrainWorkerResponse]]:
         """Drains a worker (it finishes current requests and accepts no new ones), or ends the drain."""
+
+    @_abc_1.abstractmethod
+    def ReplaceReplicas(
+        self,
+        request: _coordinator_pb2.ReplaceReplicasRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_coordinator_pb2.ReplaceReplicasResponse, _abc.Awaitable[_coordinator_pb2.ReplaceReplicasResponse]]:
+        """Prepares for a worker's stop: loads the replicas that would be missed into other workers' free memory, and returns when they are ready."""
 
     @_abc_1.abstractmethod
     def Plan(

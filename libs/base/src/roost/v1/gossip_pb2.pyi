@@ -739,6 +739,7 @@ class WorkerRecord(_message.Message):
     GPU_STATE_FIELD_NUMBER: _builtins.int
     GPU_NAMES_FIELD_NUMBER: _builtins.int
     GPU_PROBLEM_FIELD_NUMBER: _builtins.int
+    READINESS_FIELD_NUMBER: _builtins.int
     presence: Global___WorkerPresence.ValueType
     """Whether the worker is connected."""
     epoch: _builtins.int
@@ -779,6 +780,8 @@ class WorkerRecord(_message.Message):
     """As in WorkerLoadReport. Empty: none, or not known."""
     gpu_problem: _builtins.str
     """As in WorkerLoadReport. Empty: none."""
+    readiness: _builtins.str
+    """As in WorkerLoadReport. Empty: a rollout may go on."""
     def __init__(
         self,
         *,
@@ -801,10 +804,11 @@ class WorkerRecord(_message.Message):
         gpu_state: _builtins.str = ...,
         gpu_names: _builtins.str = ...,
         gpu_problem: _builtins.str = ...,
+        readiness: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "catalogue_models", b"catalogue_models", "copy_bytes_per_s", b"copy_bytes_per_s", "epoch", b"epoch", "gpu_names", b"gpu_names", "gpu_problem", b"gpu_problem", "gpu_source", b"gpu_source", "gpu_state", b"gpu_state", "has_catalogue", b"has_catalogue", "http_address", b"http_address", "memory_capacity_bytes", b"memory_capacity_bytes", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "presence", b"presence", "reports_conversations", b"reports_conversations", "shared_ram_bytes", b"shared_ram_bytes", "shared_ram_id", b"shared_ram_id", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "catalogue_models", b"catalogue_models", "copy_bytes_per_s", b"copy_bytes_per_s", "epoch", b"epoch", "gpu_names", b"gpu_names", "gpu_problem", b"gpu_problem", "gpu_source", b"gpu_source", "gpu_state", b"gpu_state", "has_catalogue", b"has_catalogue", "http_address", b"http_address", "memory_capacity_bytes", b"memory_capacity_bytes", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "presence", b"presence", "readiness", b"readiness", "reports_conversations", b"reports_conversations", "shared_ram_bytes", b"shared_ram_bytes", "shared_ram_id", b"shared_ram_id", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

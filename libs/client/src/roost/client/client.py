@@ -454,6 +454,11 @@ class RoostClient:
         )
         return wire.unfinished
 
+    async def replace_replicas(self, worker_id: str) -> tuple[WorkerOutcome, ...]:
+        """Before a worker's stop, load the replicas that would be missed into other workers' free memory. Raises UnknownWorker."""
+        request = coordinator_pb2.ReplaceReplicasRequest(worker_id=worker_id)
+        return await self._change_replicas(lambda channel: CoordinatorStub(channel).ReplaceReplicas, request, self._long_timeout_s, "")
+
     async def plan(self, *names: str, carry_out: bool = False) -> tuple[PlannedStep, ...]:
         """Ask the scheduler how it would rebalance models across workers, such as by replicating a busy model, and return the steps.
 

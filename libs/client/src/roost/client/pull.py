@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import AsyncGenerator, Awaitable
 from contextlib import aclosing, suppress
 from typing import Final
@@ -10,15 +11,18 @@ from typing import Final
 from roost.client.admin import AdminClient
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut
-from roost.cluster.config_entries import API, MODEL, PENDING, ConfigEntry
+from roost.cluster.config_entries import API, MODEL, PENDING, ConfigEntry, parse_settings
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
 from roost.cluster.models.aliases import spelled
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_choice import names_of
+from roost.cluster.models.hub_pin import at_commit, has_changed, pin_in
 from roost.cluster.models.listing import owners_of
 from roost.cluster.models.tiers import StorageTier
+from roost.v1.admin_pb2 import InspectSourceRequest
 
 POLL_S: Final = 0.5
+INSPECT_S: Final = 35.0
 WITHDRAW_S: Final = 20.0
 
 
@@ -57,6 +61,19 @@ async def add_model(
     if not is_pending:
         await _confirm(client, known, on_behalf_of)  # a killed pull may have added it
     return known, None
+
+
+async def update_command(client: RoostClient, source: str, *, on_behalf_of: str = "") -> str:
+    """Return the command that rolls out a newer revision of a pulled model, or "" if the hub has none or cannot be asked."""
+    admin = client.admin.on_behalf_of(on_behalf_of)
+    with suppress(RoostError):
+        owners = owners_of(await client.models())
+        entry = await admin.get(MODEL, owners.get(spelled(names_of(source)[0], owners), ""))
+        if entry.origin == API and not overrides_model(entry):
+            now = parse_settings((await admin.call("InspectSource", InspectSourceRequest(source=source), INSPECT_S)).details_json)
+            if (pin := pin_in(now)) is not None and has_changed(entry.details, now):
+                return shlex.join(["roost", "models", "set", entry.name, f"source={at_commit(source, pin.commit)}"])
+    return ""
 
 
 async def _confirm(client: RoostClient, name: str, on_behalf_of: str) -> None:

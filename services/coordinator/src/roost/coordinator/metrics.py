@@ -39,6 +39,9 @@ class CoordinatorMetrics(DecisionMetrics):
         self._workers_wanted = Gauge(
             "roost_workers_wanted", "Workers needed for the recent peak of demand, for an autoscaler.", registry=registry
         )
+        self._pool_workers_wanted = SnapshotGauge(
+            "roost_pool_workers_wanted", "The same for the workers named POOL-NUMBER, such as one StatefulSet's pods.", ["pool"], registry
+        )
         self._wanted = WorkersWanted()
         self._regret = Histogram(
             "roost_decision_regret_seconds",
@@ -99,5 +102,6 @@ class CoordinatorMetrics(DecisionMetrics):
         self._gpus.measure(live)
         self._view_version.set(decider.view.version)
         self._workers_wanted.set(self._wanted.update(decider.placer.plan_context, now))
+        self._pool_workers_wanted.set({(name,): count for name, count in self._wanted.by_pool.items()})
         self.update_queued(decider.dispatcher.tickets())
         self.update_prewarms(decider.placer.forecaster.prewarmed)

@@ -16,6 +16,7 @@ from prometheus_client import CollectorRegistry
 from roost.api.v1 import inference_pb2_grpc as api_pb2_grpc
 from roost.client import RoostClient
 from roost.client.transport.targets import parse_schedulers
+from roost.cluster.readiness import READY_SERVICE
 from roost.console.pages import console
 from roost.gateway.admin.cluster_access import ClusterAccess
 from roost.gateway.admin.own_routes import OwnRoutes
@@ -56,8 +57,9 @@ from roost.gateway.translation.ollama_management import ModelManager
 from roost.gateway.upstreams import UpstreamPicker
 from roost.service.auth.audit import Audit
 from roost.service.auth.docker_host import find_docker_host
+from roost.service.process.rollout import take_rollout_mark
 from roost.service.rpc.h2.client.channel import open_native_channel
-from roost.service.rpc.server import ServiceBinding, rpc_server
+from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import ServiceMetrics
@@ -171,6 +173,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
             dialled.port, dialled.trust_domain = rpc.port, settings.trust_domain
             dialled.shares_port = settings.share_ports
         await rpc.set_serving(True, LIVENESS, READINESS)
+        await rpc.set_serving(cluster_access.has_keys.is_set(), READY_SERVICE)
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
         pages = stack.enter_context(
@@ -183,19 +186,29 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
             counting = tasks.create_task(update_gauges(metrics, generations, cluster_access.keys, time.monotonic))
             watching = tasks.create_task(gate.watch_tokens())
             following = tasks.create_task(cluster_access.run(exposition.port, running))
+            readying = tasks.create_task(_become_ready(rpc, cluster_access))
             try:
                 yield RunningGateway(http.port, rpc.port, exposition.port)
             finally:
                 generations.admission.stop()
                 await rpc.set_serving(False)
-                await rpc.set_serving(False, READINESS)
+                readying.cancel()
+                await rpc.set_serving(False, READINESS, READY_SERVICE)
                 grace_s = settings.drain_timeout_s if stop_grace_s is None else stop_grace_s
+                until = time.monotonic() + grace_s
                 await drain(http, rpc, requests, generations.admission, grace_s=grace_s, shares_ports=settings.share_ports)
                 await responses.hand_over()
+                if take_rollout_mark() and cluster_access.follower.last.identity:  # the spool ends with the pod
+                    await recorder.wait_stored(until - time.monotonic())
                 measuring.cancel()
                 counting.cancel()
                 watching.cancel()
                 following.cancel()
+
+
+async def _become_ready(rpc: RpcServer, cluster_access: ClusterAccess) -> None:
+    await cluster_access.has_keys.wait()
+    await rpc.set_serving(True, READY_SERVICE)
 
 
 def _services(client: RoostClient, generations: Generations, backend: Backend, settings: GatewaySettings) -> Sequence[ServiceBinding]:

@@ -17,9 +17,11 @@ from prometheus_client import CollectorRegistry
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.gpu_status import GPU_LOST, GPU_OFF, GpuStatus
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
+from roost.cluster.readiness import READY, READY_SERVICE
 from roost.cluster.sizes import format_size
 from roost.service.auth.tenants import Tenants
 from roost.service.catalogue_file import CatalogueFile
+from roost.service.process.rollout import take_rollout_mark
 from roost.service.records.sender import RecordSender
 from roost.service.rpc.channels import MAX_FORWARD_BYTES
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
@@ -37,11 +39,14 @@ from roost.worker.control.commands import CommandHandler
 from roost.worker.control.dialler import Dialler
 from roost.worker.control.drain import finish_requests
 from roost.worker.control.entry_check import EntryCheck
+from roost.worker.control.former_replicas import FormerReplicas
 from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, SidecarStream, TermFence
 from roost.worker.control.pins import keep_pinned
 from roost.worker.control.ram_setup import ledger_of, warn_of_excess
+from roost.worker.control.replacement import replace_replicas
 from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
 from roost.worker.control.reporter import Clocks, Reporter
+from roost.worker.control.restoration import Restoration
 from roost.worker.control.spare_keeper import SpareKeeper
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
@@ -56,6 +61,7 @@ from roost.worker.gpu.monitor import GpuMonitor
 from roost.worker.hosting.ram_ledger import RamLedger
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_files.download.hub_names import HubNames
+from roost.worker.recipes.entry_changes import ChangeStage
 from roost.worker.requests.tenancy import TenantResolver
 from roost.worker.rpc.delivery import Deliveries
 from roost.worker.rpc.servicer import WorkerServicer
@@ -161,6 +167,8 @@ async def _worker(
     links: Links = build_links(settings, runtime, reporter, metrics, dialler)
     dialler.is_superseded = lambda: any(link.is_superseded for link in links)
     kv_transfer = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
+    former = FormerReplicas(cluster.folder, settings.node_id)
+    restoration = Restoration(runtime, cluster.file, former, partial(models.list_peers, with_suspects=False), reporter.set_readiness)
     store, conversations = models.conversations, models.conversation_transfer
     deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
     with (
@@ -193,6 +201,7 @@ async def _worker(
         ):
             reporter.address = await asyncio.to_thread(advertised_address, settings, server.port)
             dialler.server = server.native
+            await server.set_serving(False, READY_SERVICE)
             model_tasks = await models.start(tasks, reporter.address)
             link_tasks = [(link, tasks.create_task(link.run(), name="scheduler link")) for link in links]
             background = [
@@ -203,6 +212,8 @@ async def _worker(
                 tasks.create_task(deliveries.run(), name="deliveries"),
                 tasks.create_task(_update_gauges(reporter, runtime, store, metrics), name="gauges"),
                 tasks.create_task(_update_health(server, runtime, links), name="health"),
+                tasks.create_task(restoration.run(partial(_is_serving, runtime, links)), name="restoration"),
+                tasks.create_task(_update_readiness(server, models, links, restoration, metrics), name="readiness"),
                 tasks.create_task(_unload_idle(runtime, store), name="idle models"),
                 tasks.create_task(service_metrics.measure_event_loop_lag(), name="event-loop lag"),
             ]
@@ -218,6 +229,7 @@ async def _worker(
                 models.spare_keeper,
                 service_metrics.registry,
             )
+            await _prepare_successor(models, links, restoration, settings)
             await _shut_down(server, models, kv_transfer, link_tasks, settings)
             for task in background:
                 task.cancel()
@@ -278,6 +290,22 @@ def _can_dial_out(settings: WorkerSettings) -> bool:
     return settings.front == "native" and settings.access.has_certificates and settings.token_file is None
 
 
+async def _prepare_successor(models: WorkerModels, links: Links, restoration: Restoration, settings: WorkerSettings) -> None:
+    """In a rollout, have the replicas replaced, and record them. The restart of a lone worker is no rollout."""
+    runtime, list_peers = models.runtime, partial(models.list_peers, with_suspects=False)
+    if take_rollout_mark():
+        restoration.leave()
+        restoration.save()
+        ready = {each.model for each in runtime.core.cache.resident if each.is_serving}
+        if ready and not runtime.core.is_draining:
+            limit_s = settings.finish_timeout_s
+            await wait_at_most(limit_s, replace_replicas(settings.name, ready, links, list_peers, limit_s))
+            restoration.save()
+    elif runtime.restart.is_wanted and await list_peers():
+        restoration.leave()
+        restoration.save()
+
+
 async def _shut_down(
     server: RpcServer,
     models: WorkerModels,
@@ -300,13 +328,26 @@ async def _shut_down(
         task.cancel()
 
 
+def _is_serving(runtime: Runtime, links: Links) -> bool:
+    return not runtime.core.is_draining and (not links or any(link.can_route_here for link in links))
+
+
+async def _update_readiness(
+    server: RpcServer, models: WorkerModels, links: Links, restoration: Restoration, metrics: WorkerMetrics
+) -> None:
+    while True:
+        is_ready = restoration.readiness == READY and _is_serving(models.runtime, links)
+        await server.set_serving(is_ready, READY_SERVICE)
+        failed = [name for name, change in models.changes.pending.items() if change.stage is ChangeStage.FAILED]
+        metrics.set_stopped_rollout(min([*restoration.problems, *failed], default=""))
+        await asyncio.sleep(HEALTH_INTERVAL_S)
+
+
 async def _update_health(server: RpcServer, runtime: Runtime, links: Links) -> None:
     """Set gRPC health to NOT_SERVING while the worker drains or no scheduler can route to it."""
     changed = asyncio.Event()
     reported = True
-
-    def is_serving() -> bool:
-        return not runtime.core.is_draining and (not links or any(link.can_route_here for link in links))
+    is_serving = partial(_is_serving, runtime, links)
 
     def wake_if_changed() -> None:
         if is_serving() != reported:

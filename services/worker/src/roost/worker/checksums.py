@@ -78,6 +78,11 @@ def sha256_note(path: Path, notes_dir: Path) -> Path:
     return notes_dir / f"{path.name}-{short_digest(os.fsencode(path.absolute()))}.sha256"
 
 
+def noted_sha256(path: Path, notes_dir: Path) -> str:
+    """Return the SHA-256 that was recorded for a file as it is now, or ""."""
+    return _read_stamp(path, sha256_note(path, notes_dir)) or ""
+
+
 def stamp_of(path: Path) -> Path:
     """Return the path of the marker file, kept beside a downloaded or built file, that records its verified size, mtime and SHA-256."""
     return path.with_name(f"{path.name}.ok")

@@ -89,7 +89,7 @@ class _OneSeries:
 class WorkerMetrics:
     """Registers the worker's metrics in `registry` and updates them."""
 
-    def __init__(self, registry: CollectorRegistry) -> None:
+    def __init__(self, registry: CollectorRegistry) -> None:  # noqa: PLR0915 - one for each metric
         self._labels = BoundedLabels()
 
         def counter(name: str, text: str, *labels: str) -> Counter:
@@ -119,6 +119,7 @@ class WorkerMetrics:
             "gpu_utilization_ratio", "Mean GPU utilisation (source nvml), or the share of busy slots (source busy_slots), 0-1.", "source"
         )
         self._gpu_lost = _OneSeries(gauge("gpu_lost", "1 while a new process cannot open a GPU, with the driver's message.", "problem"))
+        self._stopped = _OneSeries(gauge("rollout_stopped", "1 while a model that worked fails after a change or a restart.", "model"))
         self._pool_capacity = gauge("pool_capacity_bytes", "Memory budget for models on the host or on one GPU. Only with GPUs.", "pool")
         self._pool_used = gauge("pool_used_bytes", "Bytes that resident models are counted for on the host or on one GPU.", "pool")
         self._pool_total = gauge("pool_total_bytes", "A GPU's whole memory.", "pool", "device")
@@ -269,6 +270,10 @@ class WorkerMetrics:
     def connected(self, decider: str, *, is_connected: bool) -> None:
         """Set the gauge that shows whether the worker is connected to the scheduler `decider` (its coordinator or sidecar)."""
         self._connected.labels(decider).set(is_connected)
+
+    def set_stopped_rollout(self, model: str) -> None:
+        """Name a model whose failure has stopped a rollout, or "" for none."""
+        self._stopped.set(model, bool(model))
 
     def update_gauges(self, state: WorkerState) -> None:
         """Set the gauges from a worker state report."""

@@ -22,6 +22,7 @@ from roost.cluster.model_spec import ModelSpec, engine_kind
 from roost.cluster.models.aliases import ModelNames, canonical_name, names_by_alias
 from roost.cluster.models.builtin_models import EXTENDED, MARKER
 from roost.cluster.models.groups import ModelGroup, check_nesting
+from roost.cluster.models.hub_pin import COMMIT, pin_in
 from roost.cluster.models.overrides import SET, check_override_is_data, split, with_override, without_names
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.cluster.models.toml_entries import base_model_of, is_override, read_adapter, read_group, read_model, with_preset
@@ -144,6 +145,10 @@ def _read_confined(name: str, settings_json: str, size_bytes: int, presets_json:
     return replace(_read(name, settings_json, size_bytes, presets_json)[1], confined_to=folders)
 
 
+def _with_pin(spec: ModelSpec, details_json: str) -> ModelSpec:
+    return replace(spec, hub_pin=pin_in(json.loads(details_json)))
+
+
 def builtin_beside(builtin: Catalogue, claimed: set[str]) -> Iterator[ModelSpec]:
     """Yield the default models whose names are free, and the marker of such a list. A replaced model takes its quantizations along."""
     marker = () if EXTENDED in builtin else (MARKER,)
@@ -233,6 +238,8 @@ class _Merge:
             distributed, spec = _read(entry.name, entry.settings_json, size_bytes, self._presets_json)
             if folders := self._check(distributed):
                 spec = _read_confined(entry.name, entry.settings_json, size_bytes, self._presets_json, folders)
+        if COMMIT in entry.details_json and spec.source.startswith("hf:") and not (spec.sha256 or spec.base):
+            spec = _with_pin(spec, entry.details_json)
         self._check_other_names(spec)
         if len(self.specs) + len(self.groups) + self._variants + len(spec.variants) >= MAX_MODELS:
             raise InvalidField("variants", f"would exceed the limit of {MAX_MODELS} models")

@@ -45,6 +45,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "UnloadModel": _OPERATING,
         "UnpinModel": _OPERATING,
         "DrainWorker": _OPERATING,
+        "ReplaceReplicas": _REPORTING,
         "Plan": _OPERATING,
         "Forecast": _OPERATING,
         "DialOut": _REQUESTING | {Role.MONITOR},  # the worker checks each call itself
@@ -64,6 +65,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "Restore": _OPERATING,
         "AcceptDatabase": _OPERATING,
         "ListUploads": _OPERATING,
+        "InspectSource": _OPERATING,
         "ListRunningRequests": _READING | {Role.CLIENT},  # a client gets only its own
         "CancelRequest": _OPERATING | {Role.GATEWAY, Role.CLIENT},  # likewise
         "ListQuantizations": _OPERATING,

@@ -79,6 +79,11 @@ class ConfigFollower:
         self._save_problem = ""
         self._warned: dict[str, str] = {}
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether a coordinator's stream has brought the snapshot in effect."""
+        return bool(self._serials)
+
     def saved(self) -> Sequence[ConfigEntry] | None:
         """Return the entries of the last snapshot on disk, or None if there is no usable one."""
         try:

@@ -92,6 +92,17 @@ class RecordSender:
                             pass
                 await self.spool.save()
 
+    async def wait_stored(self, timeout_s: float) -> None:
+        """Wait until the coordinator has stored all records, or for `timeout_s`. Call it in the block of `running`."""
+        self._seal()
+        began_at, has_warned = time.monotonic(), False
+        while not all(each.is_held for each in self.spool.waiting) and (waited_s := time.monotonic() - began_at) < timeout_s:
+            if waited_s > CALL_TIMEOUT_S and not has_warned:
+                has_warned = True
+                get_logger().warning("waiting_for_database", timeout_s=round(timeout_s), why="records would be lost with this pod")
+            self._is_due.set()
+            await asyncio.sleep(TICK_S / 2)
+
     async def _tick(self) -> None:
         while True:
             await self.spool.save()

@@ -212,6 +212,11 @@ class Fleet:
         known = self._view.model(model) if self._view.bounded_models else None
         return 0 if known is None else known.min_copies
 
+    def can_replicate(self, model: str) -> bool:
+        """Return whether a worker with several GPUs can hold several replicas of the model."""
+        known = self._view.model(model)
+        return known is not None and known.can_replicate
+
     def is_variant(self, name: str) -> bool:
         """Return whether the name is a model's own weights with other request settings, which need no load."""
         return (known := self._view.model(name)) is not None and known.is_variant

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from roost.cluster.errors import CommandFailed, InvalidField, NoCapacity, NoWorkers, RoostError, UnknownModel, WorkerUnreachable
+from roost.cluster.memory.victims import Victims
 from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.names import check_model_name, check_worker_name
@@ -24,6 +25,7 @@ from roost.placement.load_targets import LoadRequest, LoadTargets, load_targets,
 from roost.placement.plans.background import COOLDOWN_S, MAX_PER_MINUTE, Proposal
 from roost.placement.plans.plan import PlannedAction, PlannedLoad
 from roost.placement.plans.registry import plan_factory
+from roost.placement.replacements import next_replacements, replicas_to_keep
 from roost.scheduler.admin.commands import Action, CommandResult, Drain, LoadModel, UnloadModel, UnpinModel
 from roost.scheduler.metrics import CommandMetrics
 from roost.scheduler.shell import DeciderShell
@@ -150,6 +152,27 @@ class Operations:
             return drained.unfinished
         state = self._scheduler.view.entries.get(worker_id, entry).state
         return state.queue_depth + state.busy_slots
+
+    async def replace_replicas(self, worker_id: str, timeout_s: float) -> list[OperationResult]:
+        """Load replacements for a worker's replicas where memory is free, and return the loads that succeed. Raises UnknownWorker."""
+        leaving = self._scheduler.view.entry(check_worker_name(worker_id, "worker_id")).state
+        context = self._scheduler.placer.plan_context
+        wanted, tried, outcomes = replicas_to_keep(context, leaving), set[PlannedLoad](), []
+        while loads := next_replacements(context, leaving, wanted, tried):
+            tried.update(loads)
+            outcomes += await asyncio.gather(*(self._load_replacement(each, timeout_s) for each in loads))
+        return [each for each in outcomes if isinstance(each, OperationResult)]
+
+    async def _load_replacement(self, load: PlannedLoad, timeout_s: float) -> OperationResult | RoostError:
+        fleet = self._scheduler.placer.fleet
+        worker_id, name = fleet.address(load.node_id, load.model)
+        is_under_way = load.node_id in fleet.loading_on(load.model)
+        outcome = await self._attempt(worker_id, LoadModel(name, victims=Victims(evicts_no_other=not is_under_way)), timeout_s)
+        if isinstance(outcome, OperationResult):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REPORT_WAIT_S):
+                    await self._scheduler.changes.until(lambda: load.node_id in fleet.ready_on(load.model))
+        return outcome
 
     async def plan(self, names: Sequence[str], timeout_s: float, *, execute: bool) -> list[PlanStepResult]:
         """Return the model loads and migrations that the named rebalancing rules (default: all) propose. `execute` runs them too.

@@ -7,13 +7,14 @@ from grpc import aio
 
 from roost.scheduler.admin.codec import drain_from_wire, forecast_to_wire, load_request_from_wire, outcomes_to_wire, planned_to_wire
 from roost.scheduler.admin.operations import Operations
+from roost.service.auth.callers import check_worker_identity
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc
 
 UnpinContext = aio.ServicerContext[coordinator_pb2.UnpinModelRequest, coordinator_pb2.UnpinModelResponse]
 LoadContext = aio.ServicerContext[coordinator_pb2.LoadModelRequest, coordinator_pb2.LoadModelResponse]
 UnloadContext = aio.ServicerContext[coordinator_pb2.UnloadModelRequest, coordinator_pb2.UnloadModelResponse]
 DrainContext = aio.ServicerContext[coordinator_pb2.DrainWorkerRequest, coordinator_pb2.DrainWorkerResponse]
-
+ReplaceContext = aio.ServicerContext[coordinator_pb2.ReplaceReplicasRequest, coordinator_pb2.ReplaceReplicasResponse]
 DialOutContext = aio.ServicerContext[coordinator_pb2.DialOutRequest, coordinator_pb2.DialOutResponse]
 PlanContext = aio.ServicerContext[coordinator_pb2.PlanRequest, coordinator_pb2.PlanResponse]
 ForecastContext = aio.ServicerContext[coordinator_pb2.ForecastRequest, coordinator_pb2.ForecastResponse]
@@ -43,6 +44,13 @@ class AdminServicer(coordinator_pb2_grpc.CoordinatorServicer):
         timeout_s = self._timeout_s(context.time_remaining())
         unfinished = await self._operations.drain(request.worker_id, drain_from_wire(request), timeout_s)
         return coordinator_pb2.DrainWorkerResponse(unfinished=unfinished)
+
+    async def ReplaceReplicas(
+        self, request: coordinator_pb2.ReplaceReplicasRequest, context: ReplaceContext
+    ) -> coordinator_pb2.ReplaceReplicasResponse:
+        check_worker_identity(request.worker_id)
+        outcomes = await self._operations.replace_replicas(request.worker_id, self._timeout_s(context.time_remaining()))
+        return coordinator_pb2.ReplaceReplicasResponse(outcomes=outcomes_to_wire(outcomes))
 
     async def DialOut(self, request: coordinator_pb2.DialOutRequest, context: DialOutContext) -> coordinator_pb2.DialOutResponse:
         del request

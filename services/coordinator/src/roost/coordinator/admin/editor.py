@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, SHARED_WITH, ConfigEntry, parse_settings
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.distribution import overrides_model
+from roost.cluster.models.hub_pin import HUB_NAME, PIN_DETAILS
 from roost.cluster.models.overrides import pruned, split
 from roost.cluster.models.sources import is_fetched
 from roost.coordinator.admin.config import ClusterConfig
@@ -30,7 +31,7 @@ INSPECT_S: Final = 15.0  # for one worker to read a source's metadata
 DELETE_S: Final = 30.0  # for a worker to unload a model and delete its files
 INSPECTORS: Final = 2  # workers that are asked in turn
 _NUMBERS: Final = ("size_bytes", "context_tokens", "converted_bytes")  # among a model's details
-_TEXTS: Final = ("file_id", "architecture", "dtype", "unconvertible")
+_TEXTS: Final = ("file_id", "architecture", "dtype", "unconvertible", *PIN_DETAILS)
 MAX_TEXT: Final = 300
 MAX_SHARING: Final = 100  # names that an entry remembers
 
@@ -121,7 +122,7 @@ class ConfigEditor:
             secret, details_json = new_key()
             entry = replace(entry, details_json=details_json)
         elif spec is not None and is_fetched(spec.source):
-            entry = replace(entry, details_json=await self._inspect(spec.source, warnings))
+            entry = replace(entry, details_json=_with_earlier_pin(await self.inspect(spec.source, warnings), checked))
         entry = marked(entry, is_pending=is_pending)
 
         is_guarded = not force and (overrides_model(entry) if current is None else is_served(config.subscribers, current))
@@ -180,6 +181,7 @@ class ConfigEditor:
         """Have the workers delete what they have downloaded for a removed model. Return the freed bytes, and warnings."""
         subscribers, query = self._config.subscribers, WorkerQuery(delete_files_of=entry_to_wire(removed))
         workers = subscribers.connected(WORKER)
+        subscribers.ask_absent_workers(query)
         answers = await asyncio.gather(*(subscribers.ask(each, query, DELETE_S) for each in workers))
         problems = [
             f"{each.hello.name}: {answer.problem if each.hello.version else 'it needs an upgrade'}"
@@ -205,7 +207,7 @@ class ConfigEditor:
             warnings.append(f"These keys still list it: {', '.join(truncate_names(keys))}. Change them with `roost api-keys set`.")
         return warnings
 
-    async def _inspect(self, source: str, warnings: list[str]) -> str:
+    async def inspect(self, source: str, warnings: list[str]) -> str:
         """Have a worker read the model's details, since workers have the hub's token and the network to reach it."""
         if source.startswith("upload:"):
             await asyncio.to_thread(self._uploads.find, source)
@@ -265,6 +267,16 @@ class ConfigEditor:
                 unsaved.append(f"{each.hello.name} ({each.problem})")
         sentences = (("do not have the change yet", behind), ("may lose the change at a restart", unsaved))
         return [f"These {role}s {what}: {', '.join(truncate_names(names))}." for what, names in sentences if names]
+
+
+def _with_earlier_pin(details_json: str, stored: Stored) -> str:
+    """Give a model the revision of any other that has the same hub file, since workers keep one copy of it."""
+    details = json.loads(details_json)
+    if name := details.get(HUB_NAME):
+        others = (each.details for each in stored.of_kind(MODEL) if name in each.details_json)
+        earlier = next((each for each in others if each.get(HUB_NAME) == name), details)
+        details |= {key: earlier[key] for key in (*PIN_DETAILS, *_NUMBERS) if key in earlier}
+    return json.dumps(details)
 
 
 def _keys_listing(stored: Stored, model: ConfigEntry) -> list[str]:

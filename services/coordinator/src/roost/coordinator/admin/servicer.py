@@ -219,6 +219,11 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
                 return wire.ListQuantizationsResponse(quantizations=answer.quantizations)
         raise InvalidField("source", problem)
 
+    async def InspectSource(self, request: wire.InspectSourceRequest, context: Context) -> wire.InspectSourceResponse:
+        self._check_leads()
+        hub_file(request.source)
+        return wire.InspectSourceResponse(details_json=await self._editor.inspect(request.source, []))
+
     async def BackUp(self, request: wire.BackUpRequest, context: Context) -> None:  # type: ignore[override]
         self._check_leads()
         await self._config.refresh()  # a backup of the wrong database must not replace a good one

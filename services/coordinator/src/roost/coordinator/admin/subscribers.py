@@ -28,6 +28,7 @@ NAME_GATEWAYS_S: Final = 86_400.0  # how long a revocation names a gateway that 
 RECONNECT_S: Final = 2.0  # for the gateways to find a new leader
 MAX_SUBSCRIBERS: Final = 50_000
 MAX_LISTED_CHANGES: Final = 5000
+MAX_DEFERRED: Final = 100
 MAX_NAME: Final = 300
 FIT_S: Final = 10.0  # a worker may have to read the model's header from its source
 MAX_FITS: Final = 50  # workers that are asked, and so may all call the hub at once
@@ -67,6 +68,7 @@ class Subscribers:
         self.is_one_machine = is_one_machine
         self._all: dict[tuple[str, str], ConfigSubscriber] = {}
         self._parts: dict[str, _Part] = {}
+        self._deferred: dict[str, list[WorkerQuery]] = {}  # by worker
         self._changing: set[ConfigSubscriber] = set()  # the connected workers that have changes
         self.has_new_gateway = asyncio.Event()
         self._serial = 0
@@ -171,6 +173,13 @@ class Subscribers:
         finally:
             del worker.answers[number]
 
+    def ask_absent_workers(self, query: WorkerQuery) -> None:
+        """Send a query to each worker that has lately left, once it is back and has the current entries. Its answer is ignored."""
+        absent = [each.hello.name for each in self.listed() if each.hello.role == WORKER and each.left_at is not None]
+        self._deferred = {name: [*self._deferred.get(name, ()), query][-MAX_DEFERRED:] for name in absent} | {
+            name: queries for name, queries in self._deferred.items() if name not in absent and (WORKER, name) in self._all
+        }
+
     async def fits(self, model: str, is_chosen: Callable[[str], bool]) -> list[admin_pb2.ModelFit]:
         """Ask the first MAX_FITS of the connected workers whose names are chosen how a model fits their memory."""
         workers = sorted((each for each in self.connected(WORKER) if is_chosen(each.hello.name)), key=lambda each: each.hello.name)
@@ -206,12 +215,18 @@ class Subscribers:
                         self._set_changes(subscriber, message.receipt.changes)
                         for older in [each for each in sent if each < serial]:
                             del sent[older]
+                        self._send_deferred(subscriber)
                         self._wake()
                 sending.cancel()
         finally:
             subscriber.left_at = time.monotonic()
             self._set_changes(subscriber, ())
             self._wake()
+
+    def _send_deferred(self, subscriber: ConfigSubscriber) -> None:
+        if subscriber.hello.role == WORKER and (queries := self._deferred.pop(subscriber.hello.name, ())):
+            subscriber.outbox += [WatchConfigResponse(query=each) for each in queries]
+            subscriber.has_news.set()
 
     def _set_changes(self, worker: ConfigSubscriber, reported: Sequence[admin_pb2.ModelChange]) -> None:
         """Record a worker's progress with its changes, and give the turns that this frees."""

@@ -26,8 +26,11 @@ class ClusterAccess:
         self.folder = settings.state_dir or default_state_dir("gateway", coordinators, settings.http_port)
         self.follower = ConfigFollower(coordinators, settings.cluster_tls, self.folder)
         self._is_open = not settings.access.authenticates
+        self.has_keys = asyncio.Event()  # or needs none
         if (saved := self.follower.saved()) is not None or not coordinators:
             self.set_entries(saved or ())
+        if saved is not None or not coordinators or self._is_open:
+            self.has_keys.set()
 
     async def run(self, metrics_port: int, running: RunningRequests) -> None:
         """Follow the coordinator's changes, until cancelled. The port tells this gateway from others on its machine."""
@@ -49,6 +52,7 @@ class _GatewayConfigUser:
 
     async def apply(self, entries: Sequence[admin_pb2.ConfigEntry]) -> None:
         await asyncio.to_thread(self._access.set_entries, entries)
+        self._access.has_keys.set()
 
     def receipt(self) -> admin_pb2.ConfigReceipt:
         return admin_pb2.ConfigReceipt()

@@ -68,9 +68,11 @@ from roost.worker.hosting.model_host import LoadReports, ModelHost
 from roost.worker.hosting.ram_ledger import RamLedger
 from roost.worker.hosting.ram_sharing import RamSharing
 from roost.worker.metrics import WorkerMetrics
+from roost.worker.model_files.download.hub_cache import HubCache
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.peers.peer_copy import PeerCopier
 from roost.worker.model_files.store.model_store import ModelStore
+from roost.worker.model_files.store.unnamed_files import UnnamedFiles
 from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.recipes.facts import Machine
 from roost.worker.recipes.layouts import GpuSpace
@@ -131,7 +133,7 @@ class WorkerModels:
         )
         self._sizes = ModelSizes(models_dir, machine, self._estimate_bytes)
         recipes = self._recipes = ModelRecipes(catalogue, store, self._sizes, machine)
-        changes = EntryChanges(recipes)
+        changes = self.changes = EntryChanges(recipes)
         pools = () if monitor is None else monitor.pools
         capacity = Capacity(
             machine.total_bytes,
@@ -184,7 +186,12 @@ class WorkerModels:
         )
 
         history, self.file_server = ModelHistory(metrics, clock, around.on_event), FileServer(store)
-        self._fetcher = Fetcher(driver, store, self.file_server, recipes, history, self._peer_copier(settings, cluster))
+        hub_cache = HubCache(os.environ, models_dir)
+        hub_cache.make_space = UnnamedFiles(models_dir, hub_cache, lambda: cluster.file.catalogue, cluster.uploaded_sources).make_space
+        store.make_space_with(hub_cache.make_space)
+        self._fetcher = Fetcher(
+            driver, store, self.file_server, recipes, history, self._peer_copier(settings, cluster), hub_cache=hub_cache
+        )
         self._load_times = SavedLoadTimes(driver, recipes, self._fetcher.cached_bytes, models_dir, (pool.device for pool in pools[1:]))
         gpus = None if monitor is None or machine.gpus is None else GpuLoads(monitor, recipes, machine.gpus, logs)
         reports = LoadReports(history, metrics, logs, self._load_times.loaded)

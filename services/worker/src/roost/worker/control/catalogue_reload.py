@@ -38,6 +38,7 @@ class CatalogueReload:
         reconciler: Reconciler,
         forget_failures: Callable[[], None],
     ) -> None:
+        self.is_shared: Callable[[str], bool] = lambda _: False  # whether the coordinator gives turns for an entry of the worker's file
         self._file = file
         self._driver = driver
         self._recipes = recipes
@@ -150,7 +151,7 @@ class CatalogueReload:
         """Put each change into effect, and yield after it."""
         for name in _bases_first(found, (*changes.added, *changes.changed)):
             is_distributed = self._file.is_builtin or name not in self._file.own
-            self._reconciler.put(found.get(name), waits_for_turn=takes_turns and is_distributed)
+            self._reconciler.put(found.get(name), waits_for_turn=takes_turns if is_distributed else self.is_shared(name))
             yield
         self._recipes.catalogue.set_names(found)
         for name in changes.removed:

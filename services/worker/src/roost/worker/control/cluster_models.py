@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -33,12 +34,17 @@ from roost.worker.engines.command.presets import PRESETS
 from roost.worker.engines.managed.managed_server import endpoints_of
 from roost.worker.execution.runtime import Runtime
 from roost.worker.model_files.download.hub_access import Uninspected, list_repository
+from roost.worker.model_files.download.hub_pins import read_pin
 from roost.worker.model_files.download.inspection import ReadStart, inspect_source, read_from_web
 from roost.worker.model_files.peers.uploads import UploadReader
 from roost.worker.model_files.store.removal import delete_files, files_only_of
 from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.settings import WorkerSettings
+from roost.worker.tasks import task_scope
 
+CHECK_S: Final = 2.0
+NO_TURNS_S: Final = 120.0  # without a coordinator; a replaced pod is back sooner
+MAX_FORMER: Final = 8
 LOG_LINES: Final = 200
 DELETE_WAIT_S: Final = 10.0  # for a removed model to be unloaded
 MAX_RECEIPT_BYTES: Final = 1_500_000  # further refusals lose their text
@@ -56,6 +62,8 @@ class ClusterEntries:
         self.follower = ConfigFollower(settings.coordinators, settings.coordinator_tls, self.folder)
         self.entries: Sequence[ConfigEntry] = ()
         self._details: Mapping[str, Mapping[str, Any]] = {}  # by source
+        self.former: dict[str, list[ConfigEntry]] = {}  # each model's entries with other sources, whose files a removal deletes too
+        self.names_in_file: frozenset[str] = frozenset()  # the coordinator's
         self.incomplete_pulls: frozenset[str] = frozenset()  # by name
         self.file = file
         self.check = check
@@ -74,6 +82,8 @@ class ClusterEntries:
         if before == entries or self._is_off:
             return False
         self.check.forget()
+        self._remember_former(before)
+        self.names_in_file = frozenset(each.name for each in entries if not each.revision)
         details = {source: self.details_of(source) for source in in_use}
         incomplete = set()
         for entry in entries:
@@ -86,6 +96,18 @@ class ClusterEntries:
         self.incomplete_pulls = frozenset(incomplete)
         self.file.distribute(entries)
         return True
+
+    def uploaded_sources(self) -> list[str]:
+        """Return the sources of the cluster's uploaded models, also of those that this worker does not serve."""
+        return [str(each.settings.get("source")) for each in self.entries if '"upload:' in each.settings_json]
+
+    def _remember_former(self, before: Sequence[ConfigEntry]) -> None:
+        current = {each.name: each for each in self.entries}
+        self.former = {each.name: self.former[each.name] for each in before if each.name in self.former}
+        for old in before:
+            new = current.get(old.name, old)
+            if new.settings_json != old.settings_json and new.settings.get("source") != old.settings.get("source"):
+                self.former[old.name] = [*self.former.get(old.name, ()), old][-MAX_FORMER:]
 
     def details_of(self, source: str) -> Mapping[str, Any]:
         """Return what was read of a source when its model was added. See `inspect_source`."""
@@ -119,12 +141,31 @@ class ClusterModels:
         self._fits = ModelFits(self._recipes, runtime.core.cache.budget, headers, cluster.details_of, runtime.host)
         changes.watch(self._confirm)
         reload.watch(self.find_refusals)
+        reload.is_shared = self._is_shared
         standby.watch(self._confirm)
 
     async def run(self) -> None:
         """Follow the coordinator's changes, until cancelled."""
         hello = admin_pb2.Subscriber(role="worker", name=self._settings.name, is_trusting=self._settings.cluster_models == "trusted")
-        await self._cluster.follower.run(hello, self)
+        async with task_scope() as tasks:
+            waiting = tasks.create_task(self._go_on_without_turns(), name="turns")
+            await self._cluster.follower.run(hello, self)
+            waiting.cancel()
+
+    def _is_shared(self, name: str) -> bool:
+        """Return whether the coordinator's file has an entry of this name, as when all processes read one file."""
+        return self._cluster.follower.gives_turns and name in self._cluster.names_in_file
+
+    async def _go_on_without_turns(self) -> None:
+        """Apply the changes of the worker's own file if the coordinator stays away."""
+        connected_at = time.monotonic()
+        while True:
+            await asyncio.sleep(CHECK_S)
+            if self._cluster.follower.is_connected:
+                connected_at = time.monotonic()
+            elif time.monotonic() - connected_at > NO_TURNS_S:
+                for name in [name for name in self._changes.pending if name in self._file.own]:
+                    self._reconciler.begin(name)
 
     async def apply(self, entries: Sequence[admin_pb2.ConfigEntry]) -> None:
         """Put a snapshot into effect. A failed change is tried again if its entry was written again."""
@@ -144,8 +185,8 @@ class ClusterModels:
             self._reload.report_again(incomplete - cluster.incomplete_pulls)
             for name in [self._model_of(each) for each in cluster.entries if each.name in before and each.revision != before[each.name]]:
                 self._reconciler.retry(name, waits_for_turn=takes_turns)
-            if not takes_turns:  # an older coordinator has taken over
-                for name in list(self._changes.pending):
+            for name in list(self._changes.pending):  # an older coordinator may have taken over, or its file have lost the entry
+                if not takes_turns or (name in self._file.own and not self._is_shared(name)):
                     self._reconciler.begin(name)
             await self._standby.wait_decided()
         finally:
@@ -176,7 +217,9 @@ class ClusterModels:
                 size_bytes += len(name) + len(why) + len(_SHORT_REFUSAL)
                 field[name] = why if size_bytes < MAX_RECEIPT_BYTES // 2 else _SHORT_REFUSAL
         for name, change in self._changes.pending.items():
-            if name not in receipt.refusals:  # else it is of another entry than the cluster's
+            if name not in receipt.refusals or (
+                self._is_shared(name) and name in self._file.own
+            ):  # else it is of another entry than the cluster's
                 error = without_secrets(change.error)[:MAX_ERROR_CHARACTERS].encode("utf-8", "replace").decode()
                 previous = map(previous_value, differences(change.worked, change.wanted))
                 receipt.changes.add(model=name, stage=self._reconciler.stage_of(name), error=error, previous=previous)
@@ -232,9 +275,11 @@ class ClusterModels:
         if self._settings.cluster_models == "off" or any(each.name == removed.name for each in entries):
             return admin_pb2.WorkerAnswer()
         try:
-            before = (await asyncio.to_thread(self._file.resolved, [*entries, removed])).catalogue
-            files = await asyncio.to_thread(files_only_of, removed.name, before, self._file.catalogue, folder)
-            deleted = await delete_files(files, folder, DELETE_WAIT_S)
+            files = set()
+            for entry in (removed, *self._cluster.former.pop(removed.name, ())):
+                before = (await asyncio.to_thread(self._file.resolved, [*entries, entry])).catalogue
+                files.update(await asyncio.to_thread(files_only_of, removed.name, before, self._file.catalogue, folder))
+            deleted = await delete_files(sorted(files), folder, DELETE_WAIT_S)
         except OSError as error:
             return admin_pb2.WorkerAnswer(problem=f"{error.filename}: {error.strerror}")
         return admin_pb2.WorkerAnswer(freed_bytes=deleted.freed_bytes, problem="they are in use" if deleted.in_use else "")
@@ -284,7 +329,8 @@ class ClusterModels:
             return admin_pb2.WorkerAnswer(problem="it does not read such a source for the coordinator")
         read = self._reader_of(source, is_confined=self._settings.cluster_models != "trusted")
         try:
-            return admin_pb2.WorkerAnswer(text=json.dumps(await inspect_source(source, read)))
+            details, pin = await asyncio.gather(inspect_source(source, read), asyncio.to_thread(read_pin, source, os.environ))
+            return admin_pb2.WorkerAnswer(text=json.dumps(details | pin))
         except (Uninspected, RoostError) as error:
             return admin_pb2.WorkerAnswer(problem=str(error), is_invalid=isinstance(error, Uninspected) and error.is_invalid)
 

@@ -48,6 +48,10 @@ class Reporter:
         """Set what the following reports say about the worker's GPUs."""
         self._reports.gpu_status = status
 
+    def set_readiness(self, readiness: str, problem: str) -> None:
+        """Set what the following reports say about the worker's part in a rollout."""
+        self._reports.readiness = readiness, problem
+
     @property
     def epoch(self) -> int:
         """The number that distinguishes this run of the worker process from earlier ones: normally its start time in Unix nanoseconds."""

@@ -11,7 +11,7 @@ from roost.cluster.model_spec import GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import format_size
-from roost.worker.engines.command.command_line import preset_of, preset_parts
+from roost.worker.engines.command.command_line import preset_of, preset_parts, revision_of
 from roost.worker.engines.command.families.parsers import REASONING_FLAG, TOOL_FLAG
 from roost.worker.engines.command.gpu_flags import parallel_flags_of
 from roost.worker.engines.server_flags import has_flag
@@ -28,7 +28,7 @@ def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
     is_on_hub = is_hub_repository(spec.source)
     values = {
         "{file}": shlex.quote(hub_file(spec.source).repository if is_on_hub else without_secrets(spec.source.removeprefix("path:"))),
-        "{revision}": shlex.quote(hub_file(spec.source).revision if is_on_hub else "main"),
+        "{revision}": shlex.quote(revision_of(spec) if is_on_hub else "main"),
         "{name}": shlex.quote(spec.name),
         "{gpus}": str(gpus),
         "{parallel}": str(spec.max_parallel),

@@ -80,6 +80,11 @@ def remove_expired(root: Path) -> None:
 
 def _check_private(root: Path) -> None:
     status = root.lstat()
+    if (
+        stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and status.st_mode & 0o077 == 0o070
+    ):  # as Kubernetes' fsGroup leaves it
+        root.chmod(0o700)
+        return
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
         raise PermissionError(f"{root} must be a folder that only this user can enter")
 

@@ -19,6 +19,10 @@ class Restart:
         self._wanted = asyncio.Event()
         self._grace_s: float | None = None
 
+    @property
+    def is_wanted(self) -> bool:
+        return self._wanted.is_set()
+
     def set_requested(self, *, is_wanted: bool, grace_s: float | None) -> None:
         """Request or cancel a restart of the worker process. The latest call wins."""
         self._grace_s = grace_s

@@ -56,6 +56,7 @@ class Runtime:
         self.host = host
         self.preparation = preparation
         self.restart = Restart()
+        self.on_operators_unload: Callable[[str], None] = lambda _: None
         self._driver = driver
         self._metrics = metrics
         self._clock = clock
@@ -144,6 +145,8 @@ class Runtime:
         if migrates:
             with self.core.migrating(name):
                 return await self._unload(name, cause, when_free=True, keeps_pin=True)
+        if cause.reason == _UNNAMED.reason:
+            self.on_operators_unload(model_of(name))
         if cause.reason == "removed":  # also if it is in use
             self.pins.discard(name)
         try:

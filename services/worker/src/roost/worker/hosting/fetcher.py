@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -43,7 +42,7 @@ class Fetcher:
     `peers` copies files from other workers, or is None if that is disabled.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the places that files come from
         self,
         driver: EffectDriver,
         store: ModelStore,
@@ -51,12 +50,14 @@ class Fetcher:
         recipes: ModelRecipes,
         history: ModelHistory,
         peers: PeerFiles | None,
+        *,
+        hub_cache: HubCache,
     ) -> None:
         self._peers = peers
         self._driver = driver
         self._core = driver.core
         self._store = store
-        self._hub_cache = HubCache(os.environ)
+        self._hub_cache = hub_cache
         self._server = server
         self._recipes = recipes
         self._history = history
@@ -83,6 +84,7 @@ class Fetcher:
             self._store.keep_named_files([entry], adds=True)
         if entry is not None and self._may_fetch(entry):
             self._specs[name] = entry
+            self._hub_cache.adopt(entry)
             self._set_files(self._scan({name: entry}))
         elif self._specs.pop(name, None) is not None:
             del self._files[name]
@@ -196,6 +198,7 @@ class Fetcher:
         if (key := (entry.name, entry.source)) not in self._leases:
             adapters = self._core.catalogue.adapters_of(entry.name) if entry.has_adapters else []  # they are in use while their base is
             self._leases[key] = self._store.lease([entry, *adapters])
+            self._leases[key].add(self._hub_cache.records_of(entry))
         self._leases[key].try_acquire()  # or at the next update
 
     def _update_leases(self) -> None:

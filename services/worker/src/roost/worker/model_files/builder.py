@@ -64,10 +64,10 @@ def fetch(spec: ModelSpec, source: str, wanted: WantedFile, target: Path, builde
     return sha256
 
 
-def convert(spec: ModelSpec, wanted: WantedFile, target: Path, builder: ModelBuilder) -> None:
+def convert(spec: ModelSpec, source: str, wanted: WantedFile, target: Path, builder: ModelBuilder) -> None:
     """Download a safetensors model and convert it to the GGUF file `target`. Raises ModelLoadFailed, FetchAborted, Cancelled."""
     folder = wanted.staging
-    published = _fetch_into(wanted, spec, spec.source, builder)[0][0].parent
+    published = _fetch_into(wanted, spec, source, builder)[0][0].parent
     builder.job.report(f"{spec.name}: converting to GGUF")
     builder = replace(builder, environment=filter_environment(builder.environment))
     code, output = run(sandboxed_command(_CONVERT, str(published), str(target)), folder / "log", builder)
@@ -93,6 +93,11 @@ def _fetch_into(wanted: WantedFile, spec: ModelSpec, source: str, builder: Model
     progress = DownloadWatch(wanted, log, builder.job)
     builder = replace(builder, environment=download_environment(spec, builder.environment))
     code, output = run(sandboxed_command(_FETCH, source, str(folder)), log, builder, progress.poll)
+    needs = [json.loads(line)["needs"] for line in output if line.startswith('{"needs"')]
+    with contextlib.suppress(FetchAborted):  # the download's own error says as much
+        if code != 0 and needs:
+            wanted.reserve(needs[-1])
+            code, output = run(sandboxed_command(_FETCH, source, str(folder)), log, builder, DownloadWatch(wanted, log, builder.job).poll)
     if code == UNCONVERTIBLE:
         shutil.rmtree(folder)
         raise _unconvertible(spec, output[-1][:600])

@@ -41,6 +41,7 @@ class ReportBuilder:
     def __init__(self, core: WorkerCore, *, epoch: int, http_address: str = "", peer_address: str = "") -> None:
         self.address = ""
         self.gpu_status = GpuStatus()
+        self.readiness = "", ""  # and its problem
         self._http_address = http_address
         self._peer_address = peer_address
         self._core = core
@@ -134,6 +135,9 @@ class ReportBuilder:
             *self.gpu_status,
             "" if shared is None else shared.place.ram_id,
             0 if shared is None else shared.place.total_bytes,
+            "",  # reach
+            "",  # reach_problem
+            *self.readiness,
         )
 
     def _changes(self, follows: int, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming]) -> ReportDelta | None:

@@ -204,8 +204,16 @@ def template_of(spec: ModelSpec) -> CommandLine:
     )
 
 
+def revision_of(spec: ModelSpec) -> str:
+    """Return the revision of a model's hub repository: the cluster's, if its server can be given one."""
+    preset = preset_of(spec)
+    if spec.hub_pin is not None and not spec.command and "{revision}" in preset.command + preset.pinned_file:
+        return spec.hub_pin.commit
+    return hub_file(spec.source).revision
+
+
 def _file_of(spec: ModelSpec) -> str:
-    is_pinned = is_hub_repository(spec.source) and hub_file(spec.source).revision != "main" and not spec.command
+    is_pinned = is_hub_repository(spec.source) and revision_of(spec) != "main" and not spec.command
     return preset_of(spec).pinned_file if is_pinned else "{file}"
 
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from roost.cluster.model_spec import GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
-from roost.worker.engines.command.command_line import CommandLine, host_of, preset_of, server_kind
+from roost.worker.engines.command.command_line import CommandLine, host_of, preset_of, revision_of, server_kind
 from roost.worker.engines.command.cpu_memory import cpu_fraction, visible_ram_bytes
 from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.context import EngineContext
@@ -81,7 +81,7 @@ def placeholder_values(spec: ModelSpec, context: EngineContext, file: Path | Non
         "port": port,
         "name": spec.name,
         "file": file.absolute() if file else on_hub,
-        "revision": repository.revision if repository else "main",
+        "revision": revision_of(spec) if repository else "main",
         "devices": ",".join(setup.devices),
         "gpus": len(setup.devices),
         "gpu_fraction": f"{setup.fraction:.6f}",

@@ -65,6 +65,7 @@ def check_disk_space(folder: Path, size_bytes: int, *, existing_bytes: int = 0) 
     """Raise DownloadFailed if the rest of the download does not fit on the disk."""
     free = shutil.disk_usage(folder).free
     if size_bytes - existing_bytes > free:
+        emit_json(needs=size_bytes - existing_bytes)  # the worker may free that, and start again
         raise DownloadFailed(f"it needs {format_size(size_bytes - existing_bytes)} but only {format_size(free)} are free in {folder}")
 
 

@@ -1,6 +1,6 @@
 """Download a model's weights into the Hugging Face cache before starting a server that would otherwise download them itself.
 
-The download then takes no GPU, evicts no model and is not limited by --load-timeout. The cache is the server's, so Roost never trims it.
+The download then takes no GPU, evicts no model and is not limited by --load-timeout. Outside the models folder, Roost never trims it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 import select
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
@@ -21,11 +21,13 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import COMMAND, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.service.telemetry.logs import get_logger
-from roost.worker.engines.command.command_line import server_kind, template_of
+from roost.worker.engines.command.command_line import revision_of, server_kind, template_of
+from roost.worker.model_files.download.hub_revisions import CachedRevision, record_path, write_record
 from roost.worker.model_files.download.hub_weights import has_all_shards, weight_files
 from roost.worker.model_files.fetch_job import FetchAborted, FetchJob, download_environment
 
 POLL_S: Final = 0.1
+_VOLUME: Final = Path("/var/lib/roost/models")
 _CHILD: Final = "roost.worker.model_files.download.hub_cache_child"
 # With any of these, the server takes other files or takes them from elsewhere.
 _OWN_FLAGS: Final = frozenset({"--config", "--load-format", "--ignore-patterns", "--hf-token"})
@@ -45,17 +47,40 @@ class _Download:
     prefers_mistral: bool
     environment: Mapping[str, str]
 
+    @property
+    def cached(self) -> CachedRevision:
+        return CachedRevision(Path(os.path.realpath(self.cache / f"models--{self.repository.replace('/', '--')}")), self.revision)
+
 
 class HubCache:
     """Fetches the weights of the vLLM, SGLang and transformers models whose `source` is a hub repository."""
 
-    def __init__(self, environment: Mapping[str, str]) -> None:
+    def __init__(self, environment: Mapping[str, str], models_dir: Path | None = None) -> None:
+        self.make_space: Callable[[int], bool] = lambda _: False  # on the disk of `models_dir`; returns whether it has deleted anything
         self._environment = environment
+        self._models_dir = models_dir
         self._left_to_server: set[tuple[str, str]] = set()  # by name and source
 
     def fetches(self, spec: ModelSpec) -> bool:
         """Return whether the model's weights are fetched into its server's cache."""
         return _download_of(spec, self._environment) is not None
+
+    def revision_of(self, spec: ModelSpec) -> CachedRevision | None:
+        """Return where a model's server takes its weights from, if that is a known place in a cache."""
+        download = _download_of(spec, self._environment, only_prefetched=False)
+        return None if download is None else download.cached
+
+    def records_of(self, spec: ModelSpec) -> list[Path]:
+        """Return the record to lease while a model is in use, if its cache is in the models folder."""
+        if self._models_dir is None or (cached := self.revision_of(spec)) is None:
+            return []
+        return list(filter(None, [record_path(cached, self._models_dir)]))
+
+    def adopt(self, spec: ModelSpec) -> None:
+        """In a container's models volume, count a model's cached weights as Roost's. Release 0.5.0 kept no record of them."""
+        is_dedicated = self._models_dir == _VOLUME == Path(self._environment.get("HOME", ""))
+        if is_dedicated and (download := _download_of(spec, self._environment)) is not None and download.cached.snapshot.exists():
+            write_record(download.cached, _VOLUME)
 
     def forget_failures(self) -> None:
         """Try again to fetch the weights that were left to their servers."""
@@ -82,10 +107,12 @@ class HubCache:
         """
         if (download := _download_of(spec, self._environment)) is None:
             return
-        why, first_bytes = "", None
+        if self._models_dir is not None and not download.cached.snapshot.exists():
+            write_record(download.cached, self._models_dir)
+        why, first_bytes, needed_bytes = "", None, 0
         try:
             for line in _run_child(download, job):
-                why = line.get("error", why)
+                why, needed_bytes = line.get("error", why), line.get("needs", needed_bytes)
                 if "done" in line:
                     first_bytes = line["done"] if first_bytes is None else first_bytes
                     job.set_bytes(download.repository, line["done"], line["total"])
@@ -94,18 +121,24 @@ class HubCache:
                     job.step()
         except (FetchAborted, OSError) as error:
             why = why or str(error)
+        if needed_bytes and self._is_on_models_disk(download.cache) and self.make_space(needed_bytes):
+            self.fetch(spec, job)
+            return
         if why and first_bytes is not None:
             raise ModelLoadFailed(spec.name, f"downloading {download.repository} failed: {why}")
         if self.size_on_disk(spec) is None:
             log.warning("model_fetch_left_to_server", model=spec.name, why=why or "the format of its weights is unknown")
             self._left_to_server.add((spec.name, spec.source))
 
+    def _is_on_models_disk(self, cache: Path) -> bool:
+        with suppress(OSError):
+            return self._models_dir is not None and cache.stat().st_dev == self._models_dir.stat().st_dev
+        return False
+
 
 def _cached_files(download: _Download) -> list[Path]:
-    folder = download.cache / f"models--{download.repository.replace('/', '--')}"
     with suppress(OSError, ValueError):
-        ref = folder / "refs" / download.revision
-        snapshot = folder / "snapshots" / (ref.read_text().strip() if ref.exists() else download.revision)
+        snapshot = download.cached.snapshot
         names = [file.name for file in snapshot.iterdir()]
         files = weight_files(names, lambda name: (snapshot / name).read_bytes(), prefers_mistral=download.prefers_mistral)
         if has_all_shards(files):
@@ -129,7 +162,7 @@ def _download_of(spec: ModelSpec, inherited: Mapping[str, str], *, only_prefetch
     caches = environment.get("XDG_CACHE_HOME") or f"{environment.get('HOME', '~')}/.cache"
     home = environment.get("HF_HOME") or f"{caches}/huggingface"
     cache = flags.get("--download-dir") or environment.get("HF_HUB_CACHE") or environment.get("HUGGINGFACE_HUB_CACHE") or f"{home}/hub"
-    revision = flags.get("--revision", "{revision}").replace("{revision}", source.revision)
+    revision = flags.get("--revision", "{revision}").replace("{revision}", revision_of(spec))
     if "{" in cache:  # a placeholder, which has no value yet
         return None
     return _Download(

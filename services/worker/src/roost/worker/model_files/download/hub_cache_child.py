@@ -29,11 +29,11 @@ from roost.worker.model_files.download.http_download import (
     emit_json,
 )
 from roost.worker.model_files.download.hub_client import file_metadata, hub_session, needs_library, sha256_in, top_level_files, transfer
+from roost.worker.model_files.download.hub_revisions import PARTIAL
 from roost.worker.model_files.download.hub_weights import weight_files
 
 TRANSFERS: Final = 4
 PROGRESS_S: Final = 0.25
-_PARTIAL: Final = ".roost-partial"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class _Blob:
     @property
     def done_bytes(self) -> int:
         """The bytes that have arrived, through Roost or the library."""
-        for file in (self.path, self.path.with_suffix(_PARTIAL), *self.path.parent.glob(f"{self.path.name}*.incomplete")):
+        for file in (self.path, self.path.with_suffix(PARTIAL), *self.path.parent.glob(f"{self.path.name}*.incomplete")):
             with suppress(OSError):
                 return file.stat().st_size
         return 0
@@ -56,7 +56,7 @@ class _Blob:
         """Download and verify the file. Raises DownloadFailed, OSError."""
         if self.path.exists() or needs_library(self.size_bytes):
             return
-        unfinished = self.path.with_suffix(_PARTIAL)
+        unfinished = self.path.with_suffix(PARTIAL)
         with unfinished.open("ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # another model or worker may be fetching the same file
             if self.path.exists():

@@ -20,6 +20,7 @@ from typing import Final
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.hub_choice import Quantization, choose, is_companion_of, quantizations, source_of
+from roost.cluster.models.hub_pin import at_commit
 from roost.cluster.models.sources import hub_file, needs_file_choice
 from roost.service.files import SHARED, make_folder, write_file
 from roost.worker.checksums import short_digest
@@ -88,9 +89,12 @@ class HubNames:
         self._outage = -math.inf, Uninspected("")  # one timeout then stands for all names
         self._retry_at = math.inf
         self._unknown: set[str] = set()
+        self._commits: dict[str, str] = {}  # that the cluster has fixed, by source
 
     def resolve(self, spec: ModelSpec) -> ModelSpec:
         """Return the entry with its file as the source. Raises Uninspected."""
+        if spec.hub_pin is not None:
+            self._commits[spec.source] = spec.hub_pin.commit
         if not has_hub_name(spec) or (chosen := self._choice(spec.source)) is None:
             return spec
         options = spec.options
@@ -147,7 +151,8 @@ class HubNames:
             if time.monotonic() < failed_at + RETRY_S:
                 raise Uninspected(str(failure), is_invalid=failure.is_invalid)
         try:
-            return choose_on_hub(source, self._environment, self._chosen.get(source))
+            pinned = at_commit(source, self._commits[source]) if source in self._commits else source
+            return choose_on_hub(pinned, self._environment, self._chosen.get(source))
         except Uninspected as error:
             if error.is_invalid:
                 self._invalid[source] = time.monotonic(), error

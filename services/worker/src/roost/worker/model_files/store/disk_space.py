@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,7 @@ class DiskSpace:
     def __init__(self, models_dir: Path, budget_bytes: int) -> None:
         self.budget_bytes = budget_bytes
         self.kept: frozenset[Path] = frozenset()
+        self.make_space: Callable[[int], bool] = lambda _: False  # see `UnnamedFiles`; only a worker knows all the models
         self._models_dir = models_dir
 
     def evict_for(self, size_bytes: int) -> None:
@@ -29,6 +31,7 @@ class DiskSpace:
     def reserve(self, size_bytes: int) -> None:
         """Make space for `size_bytes` more within the disk budget. Raises FetchAborted if the budget or the disk is too small."""
         self.evict_for(size_bytes)
+        self.make_space(size_bytes)
         if (free := shutil.disk_usage(self._models_dir).free) < size_bytes + MIN_FREE_BYTES:
             why = f"{self._models_dir} needs {format_size(size_bytes + MIN_FREE_BYTES)} free but has {format_size(free)}"
             raise FetchAborted(f"{why}; free space (`roost models prune`) or set models_dir")

@@ -20,6 +20,7 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.models.hub_pin import at_commit
 from roost.cluster.models.sources import is_fetched, is_hub_repository, projector_sources
 from roost.cluster.sizes import format_size
 from roost.service.files import SHARED, make_folder, open_file, write_file
@@ -122,7 +123,7 @@ class FileInstaller:
         sources = projector_sources(spec.source, spec.mmproj) if self._paths.downloads_projector(spec) else []
         for source in sources:
             try:
-                self._fetched(replace(spec, source=source, sha256="", size_bytes=0), job, self._paths.built_files(spec)[1])
+                self._fetched(replace(_of_other_file(spec), source=source, size_bytes=0), job, self._paths.built_files(spec)[1])
                 break
             except ModelLoadFailed as error:
                 if source == sources[-1] or not _NOT_FOUND.search(error.why):
@@ -152,8 +153,10 @@ class FileInstaller:
     def _fetched(self, spec: ModelSpec, job: FetchJob, first: Path) -> Path:
         make_folder(first.parent)
         parts = (first,) if is_hub_repository(spec.source) else shards_of(first)
+        for part in parts if self._paths.is_outdated(spec, first) else ():
+            stamp_of(part).unlink(missing_ok=True)
         for target in reversed(parts):  # the first shard goes last, so it implies that all are present
-            self._fetch_part(spec if target == first else replace(spec, sha256=""), job, target, parts)
+            self._fetch_part(spec if target == first else _of_other_file(spec), job, target, parts)
             if not job.bytes_of(key_of(target))[1] or not is_hub_repository(spec.source):
                 job.set_bytes(key_of(target), target.stat().st_size, target.stat().st_size)
         return first
@@ -163,7 +166,8 @@ class FileInstaller:
         source = spec.source.replace(parts[0].name, target.name)  # the URL may end in "?download=true"
         upload = source if source.startswith("upload:") else ""
         is_downloadable = not upload and not is_hub_repository(source)
-        wanted = WantedFile(key_of(target), spec.sha256, target.with_suffix(STAGING), self._space.reserve, upload, is_downloadable)
+        expected = spec.sha256 or (spec.hub_pin.sha256 if spec.hub_pin else "")
+        wanted = WantedFile(key_of(target), expected, target.with_suffix(STAGING), self._space.reserve, upload, is_downloadable)
 
         def make(temporary: Path) -> str:
             job.has_passed_over_peer = False
@@ -191,9 +195,9 @@ class FileInstaller:
             job.report(f"{spec.name}: fetching {source}")
             builder, sha256 = ModelBuilder(self._environment, job), ""
             if is_hub_repository(source):
-                convert(spec, wanted, temporary, builder)
+                convert(spec, at_commit(source, spec.hub_pin.commit) if spec.hub_pin else source, wanted, temporary, builder)
             else:
-                sha256 = fetch(spec, source, wanted, temporary, builder)
+                sha256 = _fetch_pinned(spec, source, wanted, temporary, builder)
             return sha256 or hash_file(temporary, job.step_or_stop)  # recorded now, so that other workers detect later corruption
 
         with contextlib.ExitStack() as claim:  # other workers wait until the file is in place
@@ -253,6 +257,27 @@ class FileInstaller:
             finally:
                 temporary.unlink(missing_ok=True)
         return target
+
+
+def _of_other_file(spec: ModelSpec) -> ModelSpec:
+    """Return an entry without the checksums of its first file."""
+    return replace(spec, sha256="", hub_pin=spec.hub_pin and spec.hub_pin._replace(sha256=""))
+
+
+def _fetch_pinned(spec: ModelSpec, source: str, wanted: WantedFile, target: Path, builder: ModelBuilder) -> str:
+    """Like `fetch`, but get the revision that the cluster has fixed. If its commit is gone, the branch may still have the same file."""
+    if (pin := spec.hub_pin) is None:
+        return fetch(spec, source, wanted, target, builder)
+    try:
+        sha256 = fetch(spec, at_commit(source, pin.commit), wanted, target, builder)
+    except ModelLoadFailed as error:
+        if not (pin.sha256 and _NOT_FOUND.search(error.why)):
+            raise
+        sha256 = fetch(spec, source, wanted, target, builder)
+    if pin.sha256 and (sha256 or hash_file(target, builder.job.step_or_stop)) != pin.sha256:
+        why = f"the hub no longer has the revision {pin.commit[:12]} of {source}, and no worker that is running has it"
+        raise ModelLoadFailed(spec.name, f"{why}; `roost pull` with its hub name prints the command that rolls out the new one")
+    return sha256 or pin.sha256
 
 
 @contextlib.contextmanager

@@ -48,6 +48,10 @@ class FileLease:
         self._missing = list(paths)
         self._held: list[int] = []
 
+    def add(self, paths: Iterable[Path]) -> None:
+        """Have the next `try_acquire` lock these too."""
+        self._missing += paths
+
     def try_acquire(self) -> bool:
         """Try to lock the model files against deletion, without blocking. Return False if another process is already deleting one."""
         while self._missing:
@@ -82,7 +86,7 @@ def stored_files(folder: Path) -> list[StoredFile]:
 
 def remove_file(folder: Path, path: Path) -> bool:
     """Delete a model file that Roost downloaded or built in `folder`, with all its shards. Return False if in use. Raises OSError."""
-    with _exclusive(path) as is_free:
+    with lock_unused(path) as is_free:
         if is_free:
             for part in shards_of(path):  # the first part goes first, because its presence implies the others
                 if has_stamp(part):
@@ -128,12 +132,12 @@ def _describe(path: Path) -> StoredFile:
     for record in (_use_file(path), *map(stamp_of, parts), *(part.with_suffix(STAGING) for part in parts)):
         with suppress(OSError):
             times.append(record.stat().st_mtime)
-    with _exclusive(path, creates=False) as is_free:
+    with lock_unused(path, creates=False) as is_free:
         return StoredFile(path, size_bytes, max(times, default=0.0) if is_free else time.time(), all(map(has_stamp, parts)), not is_free)
 
 
 @contextmanager
-def _exclusive(path: Path, *, creates: bool = True) -> Iterator[bool]:
+def lock_unused(path: Path, *, creates: bool = True) -> Iterator[bool]:
     """Try to lock `path` against use or building by other processes for the duration of the block. Yield whether the lock was taken."""
     with ExitStack() as held:
         is_free = True
@@ -150,6 +154,13 @@ def _exclusive(path: Path, *, creates: bool = True) -> Iterator[bool]:
                     is_free = False
                     break
         yield is_free
+
+
+def last_use(path: Path) -> float:
+    """Return the Unix time at which a file's last lease ended, or 0."""
+    with suppress(OSError):
+        return _use_file(path).stat().st_mtime
+    return 0.0
 
 
 def _staged_file(staging: Path) -> Path:

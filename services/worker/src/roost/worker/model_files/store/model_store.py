@@ -9,7 +9,7 @@ import logging
 import os
 import re
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -160,6 +160,10 @@ class ModelStore:
     def lease(self, specs: Sequence[ModelSpec]) -> FileLease:
         """Return a lock, not yet acquired, that protects these models' downloaded files (present or future) from disk cleanup."""
         return self._paths.lease(specs)
+
+    def make_space_with(self, make_space: Callable[[int], bool]) -> None:
+        """Have a download that lacks disk space call `make_space` with the bytes that it needs."""
+        self._space.make_space = make_space
 
     def trim(self) -> None:
         """Remove least recently used files that are not in use, until the fetched files are within the disk budget."""

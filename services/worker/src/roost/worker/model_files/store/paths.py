@@ -17,6 +17,7 @@ from roost.cluster.models.sources import file_name, former_source, is_fetched
 from roost.service.gguf.header import shards_of
 from roost.worker.checksums import (
     has_stamp,
+    noted_sha256,
     origin_note,
     short_digest,
 )
@@ -93,7 +94,9 @@ class ModelPaths:
         return self._models_dir / f"{_UNSAFE.sub('_', base.name)}-{digest}.{quantization}.gguf"
 
     def is_outdated(self, spec: ModelSpec, target: Path) -> bool:
-        """Return whether `target` was quantized from a file that has since been replaced."""
+        """Return whether `target` was quantized from a file that has since been replaced, or is not the file that the cluster has fixed."""
+        if spec.hub_pin is not None and spec.hub_pin.sha256:
+            return noted_sha256(target, self._models_dir) not in ("", spec.hub_pin.sha256)
         if not (spec.quantized_from and target.exists()):
             return False
         base_spec = self._catalogue.get(spec.quantized_from[0])

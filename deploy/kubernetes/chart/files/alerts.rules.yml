@@ -1,0 +1,280 @@
+# Roost alerts. critical: requests are failing or about to fail. warning: investigate today.
+# Targets are identified by their roost_build_info over the last day, so jobs may have any name.
+groups:
+  - name: roost-availability
+    rules:
+      - alert: RoostCoordinatorDown
+        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="coordinator"}[1d])
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: Coordinator {{ $labels.instance }} is down.
+          description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
+          runbook_url: docs/operations.md#when-a-process-fails
+      - alert: RoostGatewayDown
+        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="gateway"}[1d])
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: Gateway {{ $labels.instance }} is down.
+          description: Scrapes have failed for 15 s. Its clients get no answer, and no panel counts their errors.
+          runbook_url: docs/dashboards.md#a-gateway-is-down
+      - alert: RoostDatabaseFailing
+        expr: roost_database_failing == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Coordinator {{ $labels.instance }} cannot use its database.
+          description: Requests are served, but keys, tenants and models cannot be changed, and usage records wait on disk.
+          runbook_url: docs/dashboards.md#the-database-fails
+      - alert: RoostNoLiveWorkers
+        expr: sum by (instance) (roost_workers{liveness="live"}) == 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no live workers."
+          description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
+          runbook_url: docs/operations.md#when-a-process-fails
+      - alert: RoostWorkerDead
+        # A coordinator of release 0.4.0 has only their number.
+        expr: count by (instance, worker) (roost_worker_alive == 0) or on (instance) sum by (instance) (roost_workers{liveness="dead"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ with $labels.worker }}Worker {{ . }} is{{ else }}{{ $value }} worker(s) are{{ end }} dead according to {{ $labels.instance }}."
+          description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
+          runbook_url: docs/operations.md#when-a-process-fails
+      - alert: RoostWorkerUnreachable
+        expr: |
+          (up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="worker"}[1d]))
+            * on (instance) group_left (worker) instance:roost_worker:info
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: Worker {{ $labels.worker }} cannot be scraped.
+          description: Scrapes have failed for 30 s. The process or its network is down.
+          runbook_url: docs/operations.md#when-a-process-fails
+      - alert: RoostWorkerDisconnected
+        expr: (roost_decider_connected == 0) * on (instance) group_left (worker) instance:roost_worker:info
+        for: 15s
+        labels: {severity: warning}
+        annotations:
+          summary: Worker {{ $labels.worker }} is disconnected from its {{ $labels.decider }}.
+          description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
+          runbook_url: docs/operations.md#when-a-process-fails
+
+  - name: roost-requests
+    rules:
+      - alert: RoostRequestsFailing
+        expr: cluster:roost_errors:ratio_rate1m > 0.01
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of clients' requests fail."
+          description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
+          runbook_url: docs/dashboards.md#requests-fail
+      - alert: RoostModelFailing
+        # Other models' traffic can keep the cluster's error rate low.
+        expr: |
+          (sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[5m])) >= 5)
+            / sum by (model) (increase(roost_gateway_model_requests_total[5m])) > 0.25
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.model }} fail."
+          description: The panel "Failed requests by reason" says why.
+          runbook_url: docs/dashboards.md#requests-fail
+      - alert: RoostAttemptsFailing
+        # This also covers clients that bypass the gateways, and errors that a retry hides.
+        expr: |
+          cluster:roost_failed_attempts:rate1m / (cluster:roost_failed_attempts:rate1m + (sum(rate(roost_requests_total{result!="failed"}[1m])) or vector(0))) > 0.05
+            and cluster:roost_failed_attempts:rate1m > 5 / 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the attempts to run a request fail at a worker or a scheduler."
+          description: If "Failed requests" is 0, retries hide them, or their clients bypass the gateways.
+          runbook_url: docs/dashboards.md#requests-fail
+      - alert: RoostRefusalsHigh
+        # Unlike RoostAttemptsFailing, this counts callers' own mistakes. alertmanager.yml sends only one of the two.
+        expr: cluster:roost_refusals:ratio_rate1m > 0.05
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of Schedule calls are rejected."
+          description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+      - alert: RoostClientsWaiting
+        # The minimum keeps one user's cold start from counting.
+        expr: |
+          tenant:roost_long_waits:increase5m >= 5
+            and tenant:roost_long_waits:increase5m > 0.25 * sum by (tenant) (increase(roost_gateway_tenant_wait_seconds_count[5m]))
+        for: 6m
+        labels: {severity: warning}
+        annotations:
+          summary: Over a quarter of the requests of the tenant {{ $labels.tenant }} wait more than 10 s to start.
+          description: They wait in a queue or for a load. "Queued requests by tenant" shows who fills the queue.
+          runbook_url: docs/dashboards.md#requests-wait
+      - alert: RoostFirstTokenSlow
+        expr: |
+          cluster:roost_late_first_tokens:increase5m >= 5
+            and cluster:roost_late_first_tokens:increase5m > 0.25 * sum(increase(roost_gateway_first_token_seconds_count[5m]))
+        for: 6m
+        labels: {severity: warning}
+        annotations:
+          summary: Over a quarter of the requests get their first token after more than 30 s.
+          description: The panel "Wait by phase" says whether they wait in a queue, for a load or for their prefill.
+          runbook_url: docs/dashboards.md#requests-wait
+      - alert: RoostQueueGrowing
+        # Single samples of a busy queue vary too much to compare.
+        expr: |
+          round(avg_over_time(model:roost_queued_requests:sum[30s])) > 10
+            unless avg_over_time(model:roost_queued_requests:sum[1m]) < 0.8 * avg_over_time(model:roost_queued_requests:sum[1m] offset 1m)
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} requests wait for {{ $labels.model }}, and the queue does not shrink."
+          description: The panel "Queued requests by place" says what they lack.
+          runbook_url: docs/dashboards.md#requests-wait
+
+  # Error budget burn rates; `cluster:roost_objective:ratio` in recording.rules.yml sets the SLO. At a burn rate of 14.4 the monthly budget
+  # lasts 2 days, and at 6 it lasts 5 days. The short window resolves an alert soon after the errors stop.
+  - name: roost-objective
+    rules:
+      - alert: RoostErrorBudgetBurning
+        expr: |
+          cluster:roost_errors:ratio_rate5m > 14.4 * (1 - scalar(cluster:roost_objective:ratio))
+            and cluster:roost_errors:ratio_rate1h > 14.4 * (1 - scalar(cluster:roost_objective:ratio))
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of requests failed in the last 5 minutes, and the 1-hour error rate is too high."
+          description: At this rate the monthly error budget lasts 2 days.
+          runbook_url: docs/dashboards.md#requests-fail
+      - alert: RoostErrorBudgetLeaking
+        expr: |
+          cluster:roost_errors:ratio_rate30m > 6 * (1 - scalar(cluster:roost_objective:ratio))
+            and cluster:roost_errors:ratio_rate6h > 6 * (1 - scalar(cluster:roost_objective:ratio))
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of requests failed in the last 30 minutes, and the 6-hour error rate is too high."
+          description: At this rate the monthly error budget lasts 5 days.
+          runbook_url: docs/dashboards.md#requests-fail
+
+  - name: roost-models
+    rules:
+      - alert: RoostGpuLost
+        expr: (roost_gpu_lost == 1) * on (instance) group_left (worker) instance:roost_worker:info
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.worker }} has lost a GPU: {{ $labels.problem }}"
+          description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
+          runbook_url: docs/gpus.md#a-lost-gpu
+      - alert: RoostRolloutStopped
+        expr: (roost_rollout_stopped == 1) * on (instance) group_left (worker) instance:roost_worker:info
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.model }} worked, and now fails on {{ $labels.worker }}"
+          description: Its other replicas keep serving. `roost doctor` has the error; correct or undo the change.
+          runbook_url: docs/operations.md#rollouts
+      - alert: RoostModelLoadsFailing
+        # increase() ignores a counter's first sample, so a series younger than the window counts in full.
+        expr: |
+          sum by (instance, model) (
+            increase(roost_model_loads_total{result="failed"}[5m]) > 0
+              or (roost_model_loads_total{result="failed"} unless roost_model_loads_total offset 5m) > 0
+          ) * on (instance) group_left (worker) instance:roost_worker:info
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.worker }} failed to load {{ $labels.model }}."
+          description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost models show` has the cause.
+          runbook_url: docs/dashboards.md#requests-fail
+      - alert: RoostCacheThrashing
+        # One long load is no thrashing, and neither are loads into free memory.
+        expr: |
+          (
+            instance:roost_loading:ratio_rate1m > 0.5 or avg_over_time(instance:roost_loading:ratio_rate1m[10m]) > 0.3
+          ) * on (instance) group_left (worker) instance:roost_worker:info
+            and on (instance) sum by (instance) (increase(roost_model_loads_total{result="ok"}[10m])) >= 4
+            and on (instance) sum by (instance) (increase(roost_evictions_total[10m])) >= 3
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.worker }} spends {{ $value | humanizePercentage }} of its time loading models."
+          description: More models are in use than its memory holds, so they evict each other.
+          runbook_url: docs/dashboards.md#workers-keep-loading-models
+      - alert: RoostPromptReuseCollapsed
+        expr: |
+          model:roost_prompt_reuse:ratio < 0.5 * quantile_over_time(0.75, model:roost_prompt_reuse:ratio[1d])
+            and quantile_over_time(0.75, model:roost_prompt_reuse:ratio[1d]) > 0.6
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The prompt cache hit rate of {{ $labels.model }} has fallen to {{ $value | humanizePercentage }}.
+          description: Its prompts are computed again, which slows every turn. "Prompt cache misses by reason" says why.
+          runbook_url: docs/dashboards.md#prompts-are-computed-again
+      - alert: RoostWorkerSlow
+        # Only workers with the same hardware are compared. One that generates more than the others is slow because it is busy.
+        expr: |
+          instance_model:roost_time_per_output_token_seconds:mean{hardware!=""}
+            / on (model, hardware) group_left min by (model, hardware) (instance_model:roost_time_per_output_token_seconds:mean > 0) > 1.3
+            and instance_model:roost_tokens_generated:rate5m
+              <= on (model, hardware) group_left 1.1 * avg by (model, hardware) (instance_model:roost_tokens_generated:rate5m)
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.worker }} takes {{ $value | printf \"%.1f\" }} times as long for a token of {{ $labels.model }} as its fastest peer."
+          description: It has the same hardware and no more work, so it is throttled, shares its machine, or has a part of the model in RAM.
+          runbook_url: docs/dashboards.md#one-worker-is-slow
+
+  - name: roost-control-plane
+    rules:
+      - alert: RoostEventLoopLag
+        # With few samples the percentile is just the slowest one, so also require significant total lag.
+        expr: instance:roost_event_loop_lag_seconds:p99_rate1m > 0.1 and instance:roost_event_loop_lag_seconds:rate1m > 0.02
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The event loop of {{ $labels.instance }} is late by {{ $value | humanizeDuration }}.
+          description: The loop is blocked or short of CPU. Reports, heartbeats and tokens are delayed by the same amount.
+          runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+      - alert: RoostDecisionsSlow
+        expr: instance:roost_decision_seconds:p99_rate1m > 0.005 and instance:roost_decision_seconds:rate1m > 0.01
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} for a decision (p99)."
+          description: A decision normally takes microseconds. The CPU is saturated, or the cluster is unusually large.
+          runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+      - alert: RoostReportsStale
+        expr: roost_report_age_seconds > 3
+        for: 10s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} schedules with reports that are {{ $value | humanizeDuration }} old."
+          description: Workers report every second, but a live worker's latest report is more than 3 s old.
+          runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+      - alert: RoostReportsInvalid
+        expr: |
+          sum by (instance) (
+            increase(roost_reports_total{result="invalid"}[5m]) > 0
+              or (roost_reports_total{result="invalid"} unless roost_reports_total offset 5m) > 0
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} receives invalid worker reports."
+          description: They come from a worker of another version, or another program calling ReportLoad. The coordinator's log names the field.
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+      - alert: RoostConfigFileBroken
+        expr: max by (instance, file) (roost_config_file_broken) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.file }} file of {{ $labels.instance }} is missing or has an error.
+          description: Only valid lines of a tokens file count; a models or tenants file keeps its last valid content. The log names the error.
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+      - alert: RoostLogsLost
+        expr: sum by (instance) (increase(roost_log_write_errors_total[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its log file."
+          description: The disk is full or the path is not writable; the log goes to standard error instead.
+          runbook_url: docs/operations.md#when-a-process-cannot-keep-up

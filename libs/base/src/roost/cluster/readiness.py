@@ -1,0 +1,29 @@
+"""A worker's part in a rollout: the values of `WorkerState.readiness`, and the pools that workers' names show."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+
+READY_SERVICE: Final = "roost.Ready"  # the name in the gRPC health check by which a rollout goes on
+
+READY: Final = ""  # or an older worker
+RESTORING: Final = "restoring"  # it is loading the replicas that its stop took away
+BLOCKED: Final = "blocked"  # one of them has failed
+LEAVING: Final = "leaving"  # it still serves, but stops once its replicas have replacements
+
+MAX_PROBLEM: Final = 400
+BLOCKED_REMEDY: Final = "correct or undo the change; to go on without that replica, run `roost unload MODEL --worker NAME`"
+
+
+def check_readiness(readiness: str, problem: str) -> None:
+    """Raise InvalidField if one of a report's texts is too long."""
+    if len(readiness) > MAX_PROBLEM or len(problem) > MAX_PROBLEM:
+        raise InvalidField("readiness", f"and readiness_problem must have at most {MAX_PROBLEM} characters")
+
+
+def pool_of(worker: str) -> str:
+    """Return POOL for a worker named POOL-NUMBER, as the pods of a StatefulSet are, and otherwise ""."""
+    pool, _, number = worker.rpartition("-")
+    return pool if number.isdecimal() else ""

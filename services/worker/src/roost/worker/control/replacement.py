@@ -1,0 +1,76 @@
+"""Keep a worker's models up through its stop in a rollout. It goes on serving until this has finished.
+
+1. A scheduler loads replacements into other workers' free memory.
+2. Kubernetes replaces the pods of several pools at once. If those hold all replicas of a model, they stop one after the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from roost.cluster.readiness import LEAVING, READY, pool_of
+from roost.service.telemetry.logs import get_logger
+from roost.v1.coordinator_pb2 import ReplaceReplicasRequest
+from roost.v1.coordinator_pb2_grpc import CoordinatorStub
+from roost.v1.messages_pb2 import WorkerLoadReport
+from roost.worker.control.restoration import ListPeers, ready_count
+from roost.worker.execution.kv_transfer import SchedulerLink
+from roost.worker.tasks import task_scope
+
+CHECK_S: Final = 0.5
+SETTLE_S: Final = 2.0  # until the workers that were told to stop at the same time have all reported that
+RETURN_S: Final = 120.0  # for a stopped worker's successor; under `helm uninstall` there is none
+
+log = get_logger()
+
+
+class StopOrder:
+    """Decides whether the worker `name` must wait for others before it stops. No IO."""
+
+    def __init__(self, name: str, models: Collection[str]) -> None:
+        self._name = name
+        self._models = models
+        self._ahead: dict[str, tuple[int, float]] = {}  # each one's epoch, and when it was last seen
+
+    def must_wait(self, peers: Mapping[str, WorkerLoadReport], now: float) -> bool:
+        """Take the other workers' reports. Return whether one that goes first is not back yet, and a model would have no replica."""
+        staying = [each for each in peers.values() if not each.draining and each.readiness != LEAVING]
+        at_risk = [model for model in self._models if not any(ready_count(each, model) for each in staying)]
+        for name, peer in peers.items():
+            goes_first = peer.readiness == LEAVING and (peer.draining or name < self._name) and pool_of(name) != pool_of(self._name)
+            if name not in self._ahead and goes_first and any(ready_count(peer, model) for model in at_risk):
+                self._ahead[name] = peer.epoch, now
+            elif name in self._ahead:
+                epoch = self._ahead.pop(name)[0]
+                if peer.epoch == epoch or peer.readiness != READY:
+                    self._ahead[name] = epoch, now
+        return bool(at_risk) and any(now - seen_at < RETURN_S for _, seen_at in self._ahead.values())
+
+
+async def replace_replicas(
+    name: str, models: Collection[str], links: Sequence[SchedulerLink], list_peers: ListPeers, limit_s: float
+) -> None:
+    """Return once the worker `name` can stop with the least harm to its ready `models`."""
+    order = StopOrder(name, models)
+    log.info("replacing_replicas", models=sorted(models), timeout_s=limit_s, hint="a second signal stops the worker now")
+    async with task_scope() as tasks:
+        loading = tasks.create_task(_load_replacements(name, links, limit_s), name="replacements")
+        while order.must_wait(await list_peers(), time.monotonic()) or not loading.done():  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_S)
+
+
+async def _load_replacements(name: str, links: Sequence[SchedulerLink], limit_s: float) -> None:
+    async def ask(link: SchedulerLink) -> None:
+        if link.channel is None:
+            raise ConnectionError("not connected")
+        await CoordinatorStub(link.channel).ReplaceReplicas(ReplaceReplicasRequest(worker_id=name), timeout=limit_s)
+
+    await asyncio.sleep(SETTLE_S)
+    for link in links:
+        # A link that closes its channel cancels the call. In a task of its own, that does not look like this task's cancellation.
+        if (await asyncio.gather(ask(link), return_exceptions=True))[0] is None:
+            return
+    log.warning("replicas_not_replaced", why="no scheduler of release 0.6 or later has responded")

@@ -1,0 +1,180 @@
+"""Decide when a rollout may go on past this worker, and load the replicas that its stop took away.
+
+The worker loads them itself, even if they have replacements, because only that shows whether its new image and settings work. It serves
+requests meanwhile, so nothing that it waits for can wait for it. Without a record of them, it waits for the minimums of the models that
+work elsewhere.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+from roost.cluster.errors import NoCapacity, RoostError, WorkerDraining
+from roost.cluster.memory.pools import Holding
+from roost.cluster.memory.victims import Victims
+from roost.cluster.model_spec import engine_kind
+from roost.cluster.models.replica_names import model_of, number_of, numbered
+from roost.cluster.readiness import BLOCKED, BLOCKED_REMEDY, LEAVING, MAX_PROBLEM, READY, RESTORING
+from roost.cluster.redaction import without_secrets
+from roost.cluster.worker_state import CacheResult
+from roost.placement.state.failures import backoff_s
+from roost.service.catalogue_file import CatalogueFile
+from roost.service.telemetry.logs import get_logger
+from roost.v1.messages_pb2 import MODEL_PHASE_READY, WorkerLoadReport
+from roost.worker.control.former_replicas import FormerReplicas
+from roost.worker.core.cache.residency import Cause, Stage
+from roost.worker.execution.runtime import Runtime
+from roost.worker.tasks import task_scope
+
+CHECK_S: Final = 0.5
+PLAN_S: Final = 10.0  # for a scheduler to begin the load that a minimum needs
+MIN_RETRY_S: Final = 10.0
+
+ListPeers = Callable[[], Awaitable[Mapping[str, WorkerLoadReport]]]
+
+log = get_logger()
+
+
+def ready_count(report: WorkerLoadReport, model: str) -> int:
+    """Count a worker's ready replicas of a model."""
+    statuses = [each for status in report.models if status.name == model for each in status.replicas or [status]]
+    return sum([each.phase == MODEL_PHASE_READY for each in statuses])
+
+
+class Restoration:
+    """Has the worker's `readiness`. `on_change` gets it and its problem. `problems` says why each failed model blocks the rollout."""
+
+    def __init__(
+        self, runtime: Runtime, file: CatalogueFile, former: FormerReplicas, list_peers: ListPeers, on_change: Callable[[str, str], None]
+    ) -> None:
+        self.readiness = READY
+        self.problems: dict[str, str] = {}
+        self._runtime = runtime
+        self._core = runtime.core
+        self._file = file
+        self._former = former
+        self._list_peers = list_peers
+        self._on_change = on_change
+        names = former.read()
+        self._has_record = names is not None
+        self._owed = {spec.name for spec in file.catalogue if spec.is_kept} if names is None else set(names)
+        runtime.on_operators_unload = self._release
+        self._update()
+
+    async def run(self, is_linked: Callable[[], bool]) -> None:
+        """Return once the rollout may go on. `is_linked` tells whether a scheduler knows this worker."""
+        if not self._has_record:
+            await self._wait_for_minimums(is_linked)
+            return
+        async with task_scope() as tasks:
+            await asyncio.gather(*(tasks.create_task(self._restore(name), name="restoration") for name in sorted(self._owed)))
+        if self.readiness != LEAVING:
+            self._former.write(None)
+
+    def leave(self) -> None:
+        """Report that the worker is about to stop in a rollout."""
+        self.readiness = LEAVING
+        self._on_change(LEAVING, "")
+
+    def save(self) -> None:
+        """Record the replicas that the next process is to load. A model that is failing here, and was not owed, is not among them."""
+        resident = [each for each in self._core.cache.resident if each.stage is Stage.READY and each.model in self._file.catalogue]
+        specs = {each.name: self._file.catalogue.get(each.model) for each in resident}
+        names = {name for name, spec in specs.items() if not (spec.is_found and engine_kind(spec.engine).is_external)}
+        self._former.write(names.union(self._owed if self._has_record else ()))
+
+    def _release(self, model: str) -> None:
+        self._owed = {each for each in self._owed if model_of(each) != model}
+        self.problems.pop(model, None)
+        self._update()
+
+    def _update(self) -> None:
+        if self.readiness == LEAVING:
+            return
+        self.readiness = RESTORING if self._owed else READY
+        if self.problems:
+            self.readiness = BLOCKED
+        problem = "; ".join([f"{model}: {why}" for model, why in sorted(self.problems.items())])
+        self._on_change(self.readiness, without_secrets(problem).encode("utf-8", "replace").decode()[:MAX_PROBLEM])
+
+    def _set_problem(self, model: str, why: str) -> None:
+        if why and model not in self.problems:
+            log.error("rollout_blocked", model=model, why=why, fix=BLOCKED_REMEDY)
+        self.problems.pop(model, None)
+        if why:
+            self.problems[model] = why
+        self._update()
+
+    async def _restore(self, replica: str) -> None:
+        """Load a replica. After a failure, try again once its entry has changed or its backoff has passed."""
+        model, attempts = model_of(replica), 0
+        while replica in self._owed and (why := await self._attempt(replica, is_retry=attempts > 0)) and replica in self._owed:
+            self._set_problem(model, why)
+            attempts += 1
+            failed_with, until = self._file.catalogue, time.monotonic() + max(MIN_RETRY_S, backoff_s(attempts))
+            while time.monotonic() < until and self._file.catalogue is failed_with and not self._core.cache.serving(model):  # noqa: ASYNC110
+                await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_S)
+        self._owed.discard(replica)
+        self._set_problem(model, "")
+
+    async def _attempt(self, replica: str, *, is_retry: bool) -> str:
+        """Return why a replica blocks the rollout, or "" if it is back or no longer wanted here."""
+        model, cache = model_of(replica), self._core.cache
+        if model not in self._core.catalogue:
+            refusal = self._file.refusals.get(model)
+            return "" if refusal is None or refusal.field == "workers" else str(refusal)
+        spec, is_cold = self._core.catalogue.get(model), cache.find(replica) is CacheResult.COLD_START
+        too_large = cache.budget.too_large(model, Holding(spec.memory_bytes, spec.footprint))
+        if is_cold and (too_large is not None or spec.copies.at_most):
+            elsewhere = sum([ready_count(each, model) for each in (await self._list_peers()).values()])
+            if too_large is not None:
+                return "" if elsewhere >= max(1, spec.copies.at_least) else str(too_large)
+            if elsewhere + len(cache.replica_names(model)) >= spec.copies.at_most:
+                return ""
+        return await self._load(replica, is_retry=is_retry and is_cold)
+
+    async def _load(self, replica: str, *, is_retry: bool) -> str:
+        model = model_of(replica)
+        try:
+            victims = Victims(evicts_no_other=is_retry)
+            await self._runtime.load(numbered(model, number_of(replica)), leaving=victims, cause=Cause("restarted", "in a rollout"))
+        except WorkerDraining:  # it takes no part in serving, and its next process gets the record
+            await asyncio.sleep(CHECK_S)
+            while self._core.is_draining:  # noqa: ASYNC110
+                await asyncio.sleep(CHECK_S)
+            return await self._attempt(replica, is_retry=is_retry)
+        except NoCapacity:  # other models need the memory now
+            return self.problems.get(model, "") if is_retry else ""
+        except RoostError as error:
+            return str(error)
+        return ""
+
+    async def _wait_for_minimums(self, is_linked: Callable[[], bool]) -> None:
+        while self._owed and not is_linked():  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_S / 5)
+        plans_until = time.monotonic() + PLAN_S
+        while self._owed:
+            peers = [each for each in (await self._list_peers()).values() if not each.draining]
+            for model in sorted(self._owed):
+                if not self._is_short(model, peers, may_be_planned=time.monotonic() < plans_until):
+                    self._release(model)
+                elif (failure := self._core.failures.snapshot.get(model)) is not None:
+                    self._set_problem(model, failure.why or "it fails here")
+            if self._owed:
+                await asyncio.sleep(2 * CHECK_S)
+
+    def _is_short(self, model: str, peers: list[WorkerLoadReport], *, may_be_planned: bool) -> bool:
+        """Return whether a model works elsewhere, is below its minimum, and may still reach that."""
+        core, elsewhere = self._core, sum([ready_count(each, model) for each in peers])
+        if model not in core.catalogue or not elsewhere:
+            return False
+        here = len(core.cache.serving(model))
+        if elsewhere + here >= core.catalogue.get(model).copies.at_least_at(time.time()):
+            return False
+        is_loading = len(core.cache.replica_names(model)) > here or model in core.tiers.fetches
+        is_loading |= any(status.name == model and status.phase != MODEL_PHASE_READY for each in peers for status in each.models)
+        return may_be_planned or is_loading or (not here and model in core.failures.snapshot)

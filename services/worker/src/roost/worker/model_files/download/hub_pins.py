@@ -1,0 +1,36 @@
+"""Ask the hub which commit and which content a name stands for now."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+import httpx
+
+from roost.cluster.errors import RoostError
+from roost.cluster.models.hub_choice import source_of
+from roost.cluster.models.hub_pin import COMMIT, FILE_SHA256, HUB_NAME, pin_in
+from roost.cluster.models.sources import hub_file, needs_file_choice
+from roost.worker.model_files.download.hub_access import Uninspected, file_url, hub_headers, is_offline
+from roost.worker.model_files.download.hub_names import choose_on_hub
+
+TIMEOUT_S = 3.0  # a model is added without a pin rather than late
+
+
+def read_pin(source: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the details that pin a source, or none if it is not on the hub or that serves no commits, as some mirrors do not. Blocks."""
+    if not source.startswith("hf:") or is_offline(environment):
+        return {}
+    with suppress(Uninspected, RoostError, httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError):
+        if needs_file_choice(source) and (chosen := choose_on_hub(source, environment)) is not None:
+            source = source_of(hub_file(source), chosen)
+        model = hub_file(source)
+        file = replace(model, path=model.path or "config.json")
+        with httpx.Client(headers=hub_headers(environment), timeout=TIMEOUT_S) as client:  # the redirect has the headers
+            headers = client.head(file_url(environment, file)).headers
+            sha256 = headers.get("x-linked-etag", "").strip('"') if model.path else ""
+            pin = pin_in({COMMIT: headers.get("x-repo-commit"), FILE_SHA256: sha256})
+            if pin is not None and not client.head(file_url(environment, replace(file, revision=pin.commit))).is_error:
+                return {COMMIT: pin.commit, FILE_SHA256: pin.sha256, HUB_NAME: source.lower()}
+    return {}
