@@ -351,7 +351,7 @@ tests:
           - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1, model: chat}
             exp_annotations:
               summary: chat worked, and now fails on worker-1
-              description: Its other replicas keep serving. `roost doctor` has the error; correct or undo the change.
+              description: Its other replicas keep serving. `roost models history` has the error; correct or undo the change.
               runbook_url: docs/operations.md#rollouts
       - {eval_time: 4m30s, alertname: RoostRolloutStopped}
 

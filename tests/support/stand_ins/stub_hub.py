@@ -114,7 +114,7 @@ def stub_hub() -> Iterator[StubHub]:
             self.send_header("ETag", f'"{digest}"')
             self.send_header("X-Linked-Etag", f'"{digest}"')
             self.send_header("X-Linked-Size", str(len(content)))
-            self.send_header("X-Repo-Commit", COMMIT)
+            self.send_header("X-Repo-Commit", [*re.findall(r"/resolve/([0-9a-f]{40})/", self.path), COMMIT][0])
             self.send_header("Accept-Ranges", "bytes")
             if found:
                 self.send_header("Content-Range", f"bytes {begin}-{begin + len(rest) - 1}/{len(content)}")

@@ -212,7 +212,7 @@ async def _worker(
                 tasks.create_task(deliveries.run(), name="deliveries"),
                 tasks.create_task(_update_gauges(reporter, runtime, store, metrics), name="gauges"),
                 tasks.create_task(_update_health(server, runtime, links), name="health"),
-                tasks.create_task(restoration.run(partial(_is_serving, runtime, links)), name="restoration"),
+                tasks.create_task(restoration.run(partial(_is_linked, links)), name="restoration"),
                 tasks.create_task(_update_readiness(server, models, links, restoration, metrics), name="readiness"),
                 tasks.create_task(_unload_idle(runtime, store), name="idle models"),
                 tasks.create_task(service_metrics.measure_event_loop_lag(), name="event-loop lag"),
@@ -328,6 +328,10 @@ async def _shut_down(
         task.cancel()
 
 
+def _is_linked(links: Links) -> bool:
+    return not links or any(link.is_connected for link in links)
+
+
 def _is_serving(runtime: Runtime, links: Links) -> bool:
     return not runtime.core.is_draining and (not links or any(link.can_route_here for link in links))
 
@@ -335,8 +339,10 @@ def _is_serving(runtime: Runtime, links: Links) -> bool:
 async def _update_readiness(
     server: RpcServer, models: WorkerModels, links: Links, restoration: Restoration, metrics: WorkerMetrics
 ) -> None:
+    has_linked = False
     while True:
-        is_ready = restoration.readiness == READY and _is_serving(models.runtime, links)
+        has_linked |= _is_linked(links)
+        is_ready = has_linked and restoration.readiness == READY and _is_serving(models.runtime, links)
         await server.set_serving(is_ready, READY_SERVICE)
         failed = [name for name, change in models.changes.pending.items() if change.stage is ChangeStage.FAILED]
         metrics.set_stopped_rollout(min([*restoration.problems, *failed], default=""))

@@ -97,7 +97,7 @@ class RecordSender:
         self._seal()
         began_at, has_warned = time.monotonic(), False
         while not all(each.is_held for each in self.spool.waiting) and (waited_s := time.monotonic() - began_at) < timeout_s:
-            if waited_s > CALL_TIMEOUT_S and not has_warned:
+            if waited_s > 2 * LAST_CALL_S and not has_warned:
                 has_warned = True
                 get_logger().warning("waiting_for_database", timeout_s=round(timeout_s), why="records would be lost with this pod")
             self._is_due.set()

@@ -105,8 +105,8 @@ class ClusterEntries:
         current = {each.name: each for each in self.entries}
         self.former = {each.name: self.former[each.name] for each in before if each.name in self.former}
         for old in before:
-            new = current.get(old.name, old)
-            if new.settings_json != old.settings_json and new.settings.get("source") != old.settings.get("source"):
+            new = current.get(old.name)
+            if new is None or (new.settings_json != old.settings_json and new.settings.get("source") != old.settings.get("source")):
                 self.former[old.name] = [*self.former.get(old.name, ()), old][-MAX_FORMER:]
 
     def details_of(self, source: str) -> Mapping[str, Any]:
