@@ -2,20 +2,29 @@
 
 ROOST_TEST_NODE is a command prefix that runs kubectl and helm against a disposable cluster, such as `env`. The cluster needs a default
 storage class, cert-manager's CSI driver with an issuer named roost for every namespace, and Roost's images with the tag `rollouts`.
-ROOST_TEST_ROLLOUTS=full selects 60 s streams, 3 coordinators, the chart's default delays, and gossip mode too.
+ROOST_TEST_ROLLOUTS=full selects 60 s streams and loads, 3 coordinators, the chart's default delays, and gossip mode too.
 """
 
 import json
 import os
+import re
 import secrets
 import shlex
+import shutil
 import subprocess
+import tempfile
+import threading
 import time
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
 from kube_cluster import CHART
+from postgres import INITDB, NEEDS_POSTGRES
+
+from roost.cluster.models.builtin_models import builtin_catalogue
+from roost.worker.model_files.store.model_store import ModelStore
 
 NODE = shlex.split(os.environ.get("ROOST_TEST_NODE", ""))
 IS_FULL = os.environ.get("ROOST_TEST_ROLLOUTS") == "full"
@@ -174,3 +183,162 @@ def test_rollouts_and_scaling_fail_no_request(release, has_tls, coordinators):
     assert [(each["client"], each["error"]) for each in requests if each["error"]] == []
     assert len({(each["client"], each["text"]) for each in requests}) == len(release.reports("started")), "a client's texts differ"
     assert longest_s >= STREAM_S
+
+
+FLEET_MODELS = """
+[models.real]
+source = "path:/files/real.gguf"
+workers = ["roost-worker-0"]
+
+[models.slow]
+command = ["sh", "-c", "sleep START_S; test $1$BROKEN = good && PYTHONPATH=/files exec python /files/chatty_server.py $0", "{port}", "good"]
+size = "100MB"
+min_copies = 2
+workers = ["roost-worker-gpu-*"]
+""".replace("START_S", "60" if IS_FULL else "4")
+
+
+class Fleet(PodRelease):
+    """Two pools, PostgreSQL on the node, keys, a real model, and a stand-in that starts slowly."""
+
+    def __init__(self, files, has_tls):
+        super().__init__()
+        self.files, self.has_tls, self.key, self.answers = files, has_tls, "", []
+        small = {"resources": {"requests": {"cpu": "40m", "memory": "64Mi"}}}
+        mounts = {"volumes": [{"name": "own", "hostPath": {"path": str(files)}}], "volumeMounts": [{"name": "own", "mountPath": "/files"}]}
+        self.values = {
+            "images": {"tag": TAG},
+            "models": FLEET_MODELS,
+            "tls": {"enabled": has_tls},
+            "dnsCacheSeconds": 30 if IS_FULL else 0,
+            "coordinator": small | {"replicas": 3 if IS_FULL else 2, "databaseSecret": "database"},
+            "workers": small | mounts | {"count": 1},
+            "pools": {"gpu": {"count": 2}},
+            "sidecars": small,
+            "gateway": small | {"requireKeys": True, "preStopSeconds": 10},
+        }
+
+    def database(self, action):
+        as_nobody = (*NODE, "setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "env", "--chdir=/")
+        program, data = Path(INITDB).with_name("pg_ctl"), self.files / "database/data"
+        if action == "start" and not data.exists():
+            data.parent.mkdir()
+            shutil.chown(data.parent, "nobody")
+            succeed(*as_nobody, INITDB, "--pgdata", data, "--username=roost", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync")
+            (data / "pg_hba.conf").write_text("host all roost 0.0.0.0/0 trust\n")
+        options = f"-h {self.field('nodes', '.items[0].status.addresses[0].address')} -k ''"
+        subprocess.run([*as_nobody, program, action, "-D", data, "-o", options, "-l", data / "log"], capture_output=True, check=False)
+
+    def field(self, what, path):
+        return self.run("kubectl", "get", what, f"--output=jsonpath={{{path}}}")
+
+    def apply(self, *flags):
+        return self.run("helm", "upgrade", "--install", "roost", CHART, "--values=-", *flags, given=json.dumps(self.values))
+
+    def set_up(self):
+        self.database("start")
+        self.run("kubectl", "create", "namespace", self.namespace)
+        url = f"postgresql://roost@{self.field('nodes', '.items[0].status.addresses[0].address')}/postgres"
+        self.run("kubectl", "create", "secret", "generic", "database", f"--from-literal=url={url}")
+        [line] = [line for line in self.apply("--wait", WAIT).splitlines() if "KEY=" in line]
+        wait_until(lambda: self.roost("database", "status", check=False))
+        self.key = succeed(*NODE, "bash", "-c", f'{line}; printf %s "$KEY"')
+        self.gateway = self.field("service/roost-gateway", ".spec.clusterIP")
+
+    def roost(self, *words, check=True):
+        command = ("kubectl", "--namespace", self.namespace, "exec", "roost-coordinator-1", "--", "/operator/roost", *words)
+        done = subprocess.run([*NODE, *command], capture_output=True, text=True, check=False)
+        assert not (check and done.returncode), done.stderr
+        return done.stdout
+
+    def workers(self):
+        return {each["node_id"]: each for each in json.loads(self.roost("state", "--json", check=False) or '{"workers": []}')["workers"]}
+
+    def has_replicas(self):
+        return sum("slow" in each["loaded_models"] for each in self.workers().values() if each["liveness"] == "live") == 2
+
+    def chat(self, model):
+        """Return the scheduler's action, or else the response."""
+        body = json.dumps({"model": model, "stream": True, "max_tokens": 2, "messages": [{"role": "user", "content": "Hi"}]})
+        url = f"{'https' if self.has_tls else 'http'}://{self.gateway}:8080/v1/chat/completions"
+        command = ["curl", "-sSik", "--noproxy", "*", "--header", f"Authorization: Bearer {self.key}", "--data", body, url]
+        done = subprocess.run([*NODE, *command], capture_output=True, text=True, check=False)
+        action = re.search(r"x-roost-action: (\w+)", done.stdout)
+        self.answers.append(
+            action[1] if action and "[DONE]" in done.stdout and '{"error"' not in done.stdout else done.stdout + done.stderr
+        )
+        return self.answers[-1]
+
+    @contextmanager
+    def traffic(self):
+        """During the block, no request may fail or wait for a load."""
+        stop, first = threading.Event(), len(self.answers)
+
+        def call():
+            while not stop.wait(0.3):
+                self.chat("slow")
+
+        caller = threading.Thread(target=call)
+        caller.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            caller.join()
+        print(f"{len(self.answers) - first} requests")
+        assert set(self.answers[first:]) == {"serve"}
+
+    def change_models(self, text):
+        self.values["models"] = text
+        self.apply()
+        self.run("kubectl", "annotate", "pods", "--all", "--overwrite", f"sync={secrets.token_hex(4)}")  # or the kubelet takes a minute
+
+
+@pytest.fixture
+def fleet():
+    with ExitStack() as cleanup:
+        files = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        builtin, stand_ins = builtin_catalogue(), Path(__file__).parents[1] / "support/stand_ins"
+        real = ModelStore(builtin, Path("~/.cache/roost/models").expanduser()).prepare(builtin.get("smollm2-135m-instruct"), print)
+        for source, name in ((real, "real.gguf"), *((stand_ins / name, name) for name in ("chatty_server.py", "scripted_server.py"))):
+            shutil.copyfile(source, files / name).chmod(0o644)
+        files.chmod(0o755)
+        fleet = Fleet(files, has_tls=IS_FULL)
+        cleanup.callback(fleet.database, "stop")
+        cleanup.callback(fleet.run, "kubectl", "delete", "namespace", fleet.namespace, "--wait=false", "--ignore-not-found")
+        yield fleet
+        print(fleet.run("kubectl", "get", "pods"))
+
+
+@NEEDS_POSTGRES
+def test_no_change_takes_a_fleets_model_down(fleet):
+    fleet.set_up()
+    wait_until(fleet.has_replicas)
+    assert fleet.chat("real") == "cold_start"
+    with fleet.traffic():
+        before = fleet.pods()
+        fleet.change_models(FLEET_MODELS.replace('"good"]', '"mistyped"]') + MODELS)
+        wait_until(lambda: "change of slow failed" in fleet.roost("doctor", check=False))
+        wait_until(lambda: "tiny" in fleet.roost("models"))
+        fleet.change_models(FLEET_MODELS)
+        wait_until(lambda: "change of slow failed" not in fleet.roost("doctor", check=False) and fleet.has_replicas())
+        assert fleet.pods() == before
+
+        fleet.values["pools"]["gpu"]["env"] = [{"name": "BROKEN", "value": "as in a bad image"}]
+        fleet.apply()
+        wait_until(lambda: fleet.workers().get("roost-worker-gpu-1", {}).get("readiness") == "blocked")
+        assert fleet.field("statefulset/roost-worker-gpu", ".status.readyReplicas") == "1"
+        assert len(before - fleet.pods()) == 1
+
+        fleet.values["pools"]["gpu"]["env"] = [{"name": "VERSION", "value": "2"}]
+        fleet.apply("--wait", WAIT)
+        fleet.run("kubectl", "rollout", "status", "statefulset/roost-worker-gpu", WAIT)
+        assert len(before - fleet.pods()) == 2
+
+        old = fleet.pods("app.kubernetes.io/component=gateway")
+        fleet.database("stop")
+        fleet.run("kubectl", "rollout", "restart", "deployment/roost-gateway")
+        wait_until(lambda: "waiting_for_database" in fleet.run("kubectl", "logs", "--selector=app.kubernetes.io/component=gateway"))
+        fleet.database("start")
+        wait_until(lambda: not old & fleet.pods())
+    wait_until(lambda: f"\nfirst,{len(fleet.answers)},0," in fleet.roost("usage", "--by", "key", "--csv"))
