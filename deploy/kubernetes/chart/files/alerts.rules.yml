@@ -173,7 +173,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.model }} worked, and now fails on {{ $labels.worker }}"
-          description: Its other replicas keep serving. `roost doctor` has the error; correct or undo the change.
+          description: Its other replicas keep serving. `roost models history` has the error; correct or undo the change.
           runbook_url: docs/operations.md#rollouts
       - alert: RoostModelLoadsFailing
         # increase() ignores a counter's first sample, so a series younger than the window counts in full.
