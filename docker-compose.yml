@@ -62,7 +62,7 @@ x-worker: &worker
   depends_on: [coordinator]
   volumes: ["models:/var/lib/roost/models", *folder]
   init: true # reaps the children of killed engine processes
-  stop_grace_period: 1520s # up to 1,200 s to drain, up to 300 s with --keep-conversations, and time to exit
+  stop_grace_period: 2720s # up to 1,200 s each for replacements and to drain, up to 300 s with --keep-conversations, and time to exit
   mem_limit: ${ROOST_WORKER_LIMIT:-0}
   cpus: ${ROOST_WORKER_CPUS:-0}
   pids_limit: 4096

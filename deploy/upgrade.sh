@@ -55,8 +55,11 @@ replace_extra_workers() {
   # shellcheck disable=SC2046  # split into one argument per container
   set -- $(docker compose ps --quiet worker)
   up --no-recreate --scale "worker=$(($# * 2))" worker
-  announce_rollout "$@"
-  remove "$@"
+  local old
+  for old in "$@"; do
+    announce_rollout "$old"
+    remove "$old"
+  done
 }
 
 replace_shared_gateways() {

@@ -338,6 +338,7 @@ def test_no_change_takes_a_fleets_model_down(fleet):
         old = fleet.pods("app.kubernetes.io/component=gateway")
         fleet.database("stop")
         fleet.run("kubectl", "rollout", "restart", "deployment/roost-gateway")
+        fleet.run("kubectl", "rollout", "status", "deployment/roost-gateway", WAIT)
         wait_until(lambda: "waiting_for_database" in fleet.run("kubectl", "logs", "--selector=app.kubernetes.io/component=gateway"))
         fleet.database("start")
         wait_until(lambda: not old & fleet.pods())

@@ -230,3 +230,42 @@ def test_a_gateway_is_ready_only_with_its_keys_and_stops_only_once_its_records_a
     start_coordinator()
     assert pods.processes["gateway"].wait(HANG_TIMEOUT_S) == 0
     assert pods.roost("usage", "--by", "key", "--csv").stdout.splitlines()[-1].startswith("app,2,")
+
+
+def test_a_change_does_not_restart_the_last_replica_during_another_workers_rollout(pods):
+    two_workers(pods, "w-0", "w-1")
+    pods.terminate("w-1")
+    pods.processes["w-1"].wait(HANG_TIMEOUT_S)
+    pods.write_models("bad")
+    wait_until(lambda: "changed=['chat']" in pods.log("w-0"))
+    pods.worker("w-1")
+    wait_until(lambda: pods.state_of("w-1")["readiness"] == "blocked")
+    assert "model_unloaded" not in pods.log("w-0")
+    pods.write_models("better")
+    wait_until(lambda: pods.starts("w-0") == pods.starts("w-1") == ["good", "better"])
+
+
+def test_too_little_memory_blocks_the_first_worker(pods):
+    two_workers(pods, "w-0", "w-1")
+    pods.replace("w-1", f"--coordinator-port={pods.ports['coordinator']}", "--memory=50MB")
+    wait_until(lambda: pods.state_of("w-1")["readiness"] == "blocked")
+
+
+def test_a_replica_that_is_restarting_for_a_change_is_restored_too(pods):
+    two_workers(pods, "w-0", names=["w-0"])
+    (pods.folder / "w-0/hold").touch()
+    pods.write_models("better")
+    wait_until(lambda: "model_unloaded" in pods.log("w-0"))
+    pods.replace("w-0")
+    wait_until(lambda: pods.state_of("w-0")["readiness"] == "restoring")
+
+
+def test_a_worker_that_is_blocked_without_a_record_stays_so_when_it_is_replaced(pods):
+    pods.write_models(more="min_copies = 2")
+    two_workers(pods, "w-0", names=["w-0"])
+    (pods.folder / "w-1").mkdir()
+    (pods.folder / "w-1/broken").touch()
+    pods.worker("w-1")
+    wait_until(lambda: pods.state_of("w-1")["readiness"] == "blocked")
+    pods.replace("w-1")
+    wait_until(lambda: pods.state_of("w-1")["readiness"] == "blocked")

@@ -109,6 +109,8 @@ roost_reservations 1.0
 roost_view_version 3.0
 # TYPE roost_workers_wanted gauge
 roost_workers_wanted 1.0
+# TYPE roost_pool_workers_wanted gauge
+roost_pool_workers_wanted{pool="worker"} 1.0
 # TYPE roost_decision_regret_seconds histogram
 roost_decision_regret_seconds_bucket{le="0.001"} 0.0
 roost_decision_regret_seconds_bucket{le="0.01"} 0.0

@@ -29,6 +29,10 @@ metadata:
 spec:
   {{- if not $scales }}
   replicas: {{ int .values.count }}
+  {{- else }}
+  {{- with lookup "apps/v1" "StatefulSet" .root.Release.Namespace $name }}
+  replicas: {{ max .spec.replicas $.values.count }} # dropping the field would reset it to 1
+  {{- end }}
   {{- end }}
   serviceName: {{ $name }}
   podManagementPolicy: Parallel

@@ -3,13 +3,15 @@
 import os
 import random
 import shutil
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from stub_hub import stub_hub
 
 from roost.cluster.catalogue import parse_catalogue
-from roost.worker.checksums import stamp_of, write_stamp
+from roost.cluster.models.hub_pin import HubPin
+from roost.worker.checksums import sha256_note, stamp_of, write_stamp
 from roost.worker.model_files.download.hub_cache import HubCache
 from roost.worker.model_files.store.disk_space import MIN_FREE_BYTES
 from roost.worker.model_files.store.inventory import FileLease
@@ -80,5 +82,17 @@ def test_a_servers_weights_give_way_only_in_a_cache_that_roost_owns(tmp_path, mo
     assert not unnamed.make_space(SIZE)
     lease.release()
     assert not unnamed.make_space(2 * SIZE)
+    by_path = f'[models.b]\npreset = "vllm"\nsource = "path:{own.revision_of(everything.get("removed")).snapshot}"\n'
+    for entry in (by_path, entries["removed"] + 'args = ["--load-format", "safetensors"]\n'):
+        assert not UnnamedFiles(folder, own, lambda entry=entry: catalogue_of(entries["named"] + entry), list).make_space(SIZE)
     unnamed.make_space(SIZE)
     assert [own.size_on_disk(everything.get(name)) for name in entries] == [None if cache == "models/hf" else SIZE, SIZE, SIZE]
+
+
+def test_a_pinned_model_does_not_replace_another_revisions_file(tmp_path):
+    catalogue = catalogue_of('[models.a]\nsource = "hf:some/model/a.gguf"\n')
+    paths, spec = ModelPaths(catalogue, tmp_path), catalogue.get("a")
+    (file := paths.path_of(spec)).parent.mkdir()
+    file.write_bytes(b"old")
+    write_stamp(file, sha256_note(file, tmp_path), "a" * 64)
+    assert [paths.path_of(replace(spec, hub_pin=HubPin("1" * 40, digit * 64))) == file for digit in "ab"] == [True, False]

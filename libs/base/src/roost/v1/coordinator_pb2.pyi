@@ -328,6 +328,7 @@ class LoadModelCommand(_message.Message):
     EVICTS_NO_OTHER_FIELD_NUMBER: _builtins.int
     SPARE_COPIES_FIELD_NUMBER: _builtins.int
     OPERATOR_FIELD_NUMBER: _builtins.int
+    STANDS_IN_FOR_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """Catalogue name, 1-128 characters. For one replica of a model that can_replicate, "NAME#N " with a final space; likewise in the lists."""
     pin: _builtins.bool
@@ -338,6 +339,10 @@ class LoadModelCommand(_message.Message):
     """
     operator: _builtins.str
     """Who asked, for the model's history. Empty: the scheduler decided it."""
+    stands_in_for: _builtins.str
+    """A worker that is stopping in a rollout, and leaves this replica as the model's last. No change restarts it until that worker is back.
+    Empty: none.
+    """
     @_builtins.property
     def in_place_of(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 16 models to evict first if memory is short, each once its requests end. Empty: the worker's eviction policy decides."""
@@ -355,10 +360,11 @@ class LoadModelCommand(_message.Message):
         evicts_no_other: _builtins.bool = ...,
         spare_copies: _abc.Iterable[_builtins.str] | None = ...,
         operator: _builtins.str = ...,
+        stands_in_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_no_other", b"evicts_no_other", "in_place_of", b"in_place_of", "model", b"model", "operator", b"operator", "pin", b"pin", "spare_copies", b"spare_copies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_no_other", b"evicts_no_other", "in_place_of", b"in_place_of", "model", b"model", "operator", b"operator", "pin", b"pin", "spare_copies", b"spare_copies", "stands_in_for", b"stands_in_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

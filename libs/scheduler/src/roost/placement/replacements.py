@@ -35,6 +35,13 @@ def next_replacements(
     return list(loads.values())
 
 
+def last_replicas(context: PlanContext, leaving: WorkerState) -> list[PlannedLoad]:
+    """Return each replica that will be the only one of a model of the worker."""
+    fleet = context.fleet
+    places = {model: [place for place, each in fleet.ready_on(model).items() if _stays(each, leaving)] for model in leaving.ready_models}
+    return [PlannedLoad(each[0], model) for model, each in places.items() if len(each) == 1 and not fleet.is_external(model)]
+
+
 def _stays(candidate: Candidate, leaving: WorkerState) -> bool:
     return candidate.node_id != leaving.node_id and candidate.state.readiness != LEAVING
 

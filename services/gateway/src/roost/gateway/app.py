@@ -199,7 +199,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
                 await drain(http, rpc, requests, generations.admission, grace_s=grace_s, shares_ports=settings.share_ports)
                 await responses.hand_over()
                 if take_rollout_mark() and cluster_access.follower.last.identity:  # the spool ends with the pod
-                    await recorder.wait_stored(until - time.monotonic())
+                    await recorder.wait_stored(until - time.monotonic(), lambda: cluster_access.follower.is_connected)
                 measuring.cancel()
                 counting.cancel()
                 watching.cancel()

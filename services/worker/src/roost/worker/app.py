@@ -17,6 +17,7 @@ from prometheus_client import CollectorRegistry
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.gpu_status import GPU_LOST, GPU_OFF, GpuStatus
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.readiness import READY, READY_SERVICE
 from roost.cluster.sizes import format_size
 from roost.service.auth.tenants import Tenants
@@ -295,15 +296,19 @@ async def _prepare_successor(models: WorkerModels, links: Links, restoration: Re
     runtime, list_peers = models.runtime, partial(models.list_peers, with_suspects=False)
     if take_rollout_mark():
         restoration.leave()
-        restoration.save()
+        restoration.save(_working_before_change(models))
         ready = {each.model for each in runtime.core.cache.resident if each.is_serving}
         if ready and not runtime.core.is_draining:
             limit_s = settings.finish_timeout_s
             await wait_at_most(limit_s, replace_replicas(settings.name, ready, links, list_peers, limit_s))
-            restoration.save()
+            restoration.save(_working_before_change(models))
     elif runtime.restart.is_wanted and await list_peers():
         restoration.leave()
-        restoration.save()
+        restoration.save(_working_before_change(models))
+
+
+def _working_before_change(models: WorkerModels) -> list[str]:
+    return [name for name, change in models.changes.pending.items() if change.is_proven]
 
 
 async def _shut_down(
@@ -345,7 +350,7 @@ async def _update_readiness(
         is_ready = has_linked and restoration.readiness == READY and _is_serving(models.runtime, links)
         await server.set_serving(is_ready, READY_SERVICE)
         failed = [name for name, change in models.changes.pending.items() if change.stage is ChangeStage.FAILED]
-        metrics.set_stopped_rollout(min([*restoration.problems, *failed], default=""))
+        metrics.set_stopped_rollout(min([*map(model_of, restoration.problems), *failed], default=""))
         await asyncio.sleep(HEALTH_INTERVAL_S)
 
 

@@ -31,6 +31,7 @@ BATCH_RECORDS: Final = 1000
 CALL_BYTES: Final = 1_000_000
 CALL_TIMEOUT_S: Final = 15.0
 LAST_CALL_S: Final = 1.0  # when the process stops
+NO_COORDINATOR_S: Final = 180.0  # its pod has moved by then, or the cluster is being removed
 REFUSED_RETRY_S: Final = 30.0
 _DENIALS: Final = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 
@@ -92,14 +93,19 @@ class RecordSender:
                             pass
                 await self.spool.save()
 
-    async def wait_stored(self, timeout_s: float) -> None:
-        """Wait until the coordinator has stored all records, or for `timeout_s`. Call it in the block of `running`."""
+    async def wait_stored(self, timeout_s: float, has_coordinator: Callable[[], bool]) -> None:
+        """Wait until the records are stored: for `timeout_s`, or NO_COORDINATOR_S without one. Call it in the block of `running`."""
         self._seal()
-        began_at, has_warned = time.monotonic(), False
+        began_at = seen_at = time.monotonic()
+        has_warned = False
         while not all(each.is_held for each in self.spool.waiting) and (waited_s := time.monotonic() - began_at) < timeout_s:
             if waited_s > 2 * LAST_CALL_S and not has_warned:
                 has_warned = True
                 get_logger().warning("waiting_for_database", timeout_s=round(timeout_s), why="records would be lost with this pod")
+            if has_coordinator():
+                seen_at = time.monotonic()
+            elif time.monotonic() - seen_at > NO_COORDINATOR_S:
+                return
             self._is_due.set()
             await asyncio.sleep(TICK_S / 2)
 

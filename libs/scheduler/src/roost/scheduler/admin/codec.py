@@ -56,8 +56,9 @@ def command_to_wire(command: Command) -> coordinator_pb2.Command:
     wire = coordinator_pb2.Command(command_id=command.command_id, term=command.term)
     action = command.action
     match action:
-        case LoadModel(model, is_pinned, victims, operator):
+        case LoadModel(model, is_pinned, victims, operator, stands_in_for):
             wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, operator=operator, **victims._asdict()))
+            wire.load_model.stands_in_for = stands_in_for
         case UnloadModel(model, when_free, migrates, operator):
             wire.unload_model.CopyFrom(
                 coordinator_pb2.UnloadModelCommand(model=model, when_free=when_free, hand_over=migrates, operator=operator)
@@ -85,7 +86,8 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:  # noqa: PLR0
         case "load_model":
             load = command.load_model
             named, spare_copies = check_victims(load.in_place_of, "in_place_of"), check_victims(load.spare_copies, "spare_copies")
-            return LoadModel(check_model_name(load.model), load.pin, Victims(named, spare_copies, load.evicts_no_other), load.operator)
+            victims = Victims(named, spare_copies, load.evicts_no_other)
+            return LoadModel(check_model_name(load.model), load.pin, victims, load.operator, load.stands_in_for)
         case "unload_model":
             unload = command.unload_model
             return UnloadModel(

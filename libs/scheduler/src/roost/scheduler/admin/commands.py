@@ -15,6 +15,7 @@ class LoadModel:
     is_pinned: bool = False
     victims: Victims = NO_PREFERRED_VICTIMS
     operator: str = field(default="", compare=False)
+    stands_in_for: str = ""  # as in LoadModelCommand
     kind = "load_model"
 
 

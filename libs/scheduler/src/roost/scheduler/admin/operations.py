@@ -25,7 +25,7 @@ from roost.placement.load_targets import LoadRequest, LoadTargets, load_targets,
 from roost.placement.plans.background import COOLDOWN_S, MAX_PER_MINUTE, Proposal
 from roost.placement.plans.plan import PlannedAction, PlannedLoad
 from roost.placement.plans.registry import plan_factory
-from roost.placement.replacements import next_replacements, replicas_to_keep
+from roost.placement.replacements import last_replicas, next_replacements, replicas_to_keep
 from roost.scheduler.admin.commands import Action, CommandResult, Drain, LoadModel, UnloadModel, UnpinModel
 from roost.scheduler.metrics import CommandMetrics
 from roost.scheduler.shell import DeciderShell
@@ -161,6 +161,10 @@ class Operations:
         while loads := next_replacements(context, leaving, wanted, tried):
             tried.update(loads)
             outcomes += await asyncio.gather(*(self._load_replacement(each, timeout_s) for each in loads))
+        for last in last_replicas(context, leaving):
+            holder, name = context.fleet.address(last.node_id, last.model)
+            action = LoadModel(name, victims=Victims(evicts_no_other=True), stands_in_for=worker_id)
+            await self._attempt(holder, action, REPORT_WAIT_S)
         return [each for each in outcomes if isinstance(each, OperationResult)]
 
     async def _load_replacement(self, load: PlannedLoad, timeout_s: float) -> OperationResult | RoostError:

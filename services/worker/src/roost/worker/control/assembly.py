@@ -31,6 +31,7 @@ from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.control.ram_setup import ram_setup
 from roost.worker.control.read_ahead import ReadAhead
 from roost.worker.control.reconciler import Reconciler
+from roost.worker.control.replacement import wait_for_rollout
 from roost.worker.control.saved_sizes import SavedSizes
 from roost.worker.control.server_ownership import ServerOwnership
 from roost.worker.control.server_sync import ServerSync
@@ -231,6 +232,8 @@ class WorkerModels:
         self.reconciler = Reconciler(runtime, recipes, changes, self._fetcher)
         self.reload = CatalogueReload(cluster.file, driver, recipes, changes, self.reconciler, self._forget_failures)
         self._cluster_models = ClusterModels(cluster, runtime, changes, self.reconciler, self.reload, self._sync.standby)
+        list_peers = partial(self.list_peers, with_suspects=False)
+        self._cluster_models.before_turn = lambda model: wait_for_rollout(model, runtime.stands_in_for, list_peers)
         self._gpu_changes = GpuChanges(driver, recipes, monitor, self.reconciler, self._forget_failures)
         self.gpu_health.watch(self._gpu_changes.apply)
         self._saved_sizes = SavedSizes(recipes, core.sizer, models_dir, (pool.device for pool in pools[1:]))

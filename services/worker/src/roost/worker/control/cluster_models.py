@@ -6,7 +6,7 @@ import asyncio
 import json
 import os
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -40,7 +40,6 @@ from roost.worker.model_files.peers.uploads import UploadReader
 from roost.worker.model_files.store.removal import delete_files, files_only_of
 from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.settings import WorkerSettings
-from roost.worker.tasks import task_scope
 
 CHECK_S: Final = 2.0
 NO_TURNS_S: Final = 120.0  # without a coordinator; a replaced pod is back sooner
@@ -126,6 +125,8 @@ class ClusterModels:
         reload: CatalogueReload,
         standby: Standby,
     ) -> None:
+        self.before_turn: Callable[[str], Awaitable[None]] = lambda _: asyncio.sleep(0)
+        self._turns: dict[str, asyncio.Task[None]] = {}  # by model
         self._settings = cluster.settings
         self._cluster = cluster
         self._file = cluster.file
@@ -147,10 +148,12 @@ class ClusterModels:
     async def run(self) -> None:
         """Follow the coordinator's changes, until cancelled."""
         hello = admin_pb2.Subscriber(role="worker", name=self._settings.name, is_trusting=self._settings.cluster_models == "trusted")
-        async with task_scope() as tasks:
-            waiting = tasks.create_task(self._go_on_without_turns(), name="turns")
+        waiting = asyncio.create_task(self._go_on_without_turns(), name="turns")
+        try:
             await self._cluster.follower.run(hello, self)
-            waiting.cancel()
+        finally:
+            for task in (waiting, *self._turns.values()):
+                task.cancel()
 
     def _is_shared(self, name: str) -> bool:
         """Return whether the coordinator's file has an entry of this name, as when all processes read one file."""
@@ -202,7 +205,15 @@ class ClusterModels:
 
     def begin_change(self, model: str) -> None:
         """Take the turn to restart a model with its changed entry."""
+        if (earlier := self._turns.get(model)) is not None:
+            earlier.cancel()
+        self._turns[model] = asyncio.create_task(self._take_turn(model), name=f"turn of {model}")
+
+    async def _take_turn(self, model: str) -> None:
+        await self.before_turn(model)
+        del self._turns[model]
         self._reconciler.begin(model)
+        self._confirm()
 
     def _confirm(self) -> None:
         if not self._is_applying:

@@ -9,6 +9,7 @@ from typing import Final
 from google.rpc import code_pb2
 
 from roost.cluster.errors import NoCapacity, RoostError
+from roost.cluster.models.replica_names import model_of
 from roost.scheduler.admin.codec import command_from_wire
 from roost.scheduler.admin.commands import (
     Action,
@@ -82,11 +83,14 @@ class CommandHandler:
             raise _CommandCancelled
         return unfinished
 
-    async def _run_action(self, action: Action) -> int | None:
+    async def _run_action(self, action: Action) -> int | None:  # noqa: C901 - one case for each command
         """Perform a scheduler's command, such as a model load. For a drain, return the number of unfinished requests; otherwise None."""
         match action:
-            case LoadModel(model, is_pinned, leaving, operator):
-                await self._runtime.load(model, is_pinned=is_pinned, leaving=leaving, cause=commanded_by(operator))
+            case LoadModel(model, is_pinned, leaving, operator, stands_in_for):
+                if stands_in_for and self._runtime.core.cache.serving(model_of(model)):
+                    self._runtime.stands_in_for[model_of(model)] = stands_in_for, self._clock()
+                else:
+                    await self._runtime.load(model, is_pinned=is_pinned, leaving=leaving, cause=commanded_by(operator))
             case UnloadModel(model, when_free, migrates, operator):
                 await self._runtime.unload(model, when_free=when_free, migrates=migrates, cause=commanded_by(operator))
             case RerouteRequests(model, requests):

@@ -7,11 +7,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from roost.cluster.readiness import LEAVING, READY, pool_of
+from roost.cluster.readiness import LEAVING, READY, RESTORING, pool_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1.coordinator_pb2 import ReplaceReplicasRequest
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
@@ -23,6 +24,7 @@ from roost.worker.tasks import task_scope
 CHECK_S: Final = 0.5
 SETTLE_S: Final = 2.0  # until the workers that were told to stop at the same time have all reported that
 RETURN_S: Final = 120.0  # for a stopped worker's successor; under `helm uninstall` there is none
+STAND_IN_S: Final = 300.0  # the same for a change, which can wait for an image to be pulled
 
 log = get_logger()
 
@@ -48,6 +50,25 @@ class StopOrder:
                 if peer.epoch == epoch or peer.readiness != READY:
                     self._ahead[name] = epoch, now
         return bool(at_risk) and any(now - seen_at < RETURN_S for _, seen_at in self._ahead.values())
+
+
+async def wait_for_rollout(model: str, stands_in_for: Mapping[str, tuple[str, float]], list_peers: ListPeers) -> None:
+    """Wait while this worker has a model's only ready replica because of another worker's rollout. A restart would take the model down."""
+    absent, seen_at = stands_in_for.get(model, ("", -math.inf))
+    while True:
+        peers = await list_peers()
+        if any(ready_count(each, model) and each.readiness != LEAVING and not each.draining for each in peers.values()):
+            return
+        away = [name for name, each in peers.items() if each.readiness != READY and _holds_or_owes(each, model)]
+        if away:
+            absent, seen_at = away[0], time.monotonic()
+        elif (absent in peers and not peers[absent].draining) or time.monotonic() - seen_at > STAND_IN_S:
+            return
+        await asyncio.sleep(CHECK_S)
+
+
+def _holds_or_owes(report: WorkerLoadReport, model: str) -> bool:
+    return report.readiness == RESTORING or any(each.name == model for each in (*report.models, *report.failing))
 
 
 async def replace_replicas(

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final
 
 from roost.cluster.errors import NoCapacity, RoostError, WorkerDraining
-from roost.cluster.memory.pools import Holding
 from roost.cluster.memory.victims import Victims
 from roost.cluster.model_spec import engine_kind
 from roost.cluster.models.replica_names import model_of, number_of, numbered
@@ -45,7 +44,7 @@ def ready_count(report: WorkerLoadReport, model: str) -> int:
 
 
 class Restoration:
-    """Has the worker's `readiness`. `on_change` gets it and its problem. `problems` says why each failed model blocks the rollout."""
+    """Has the worker's `readiness`. `on_change` gets it and its problem. `problems` says why each failed replica blocks the rollout."""
 
     def __init__(
         self, runtime: Runtime, file: CatalogueFile, former: FormerReplicas, list_peers: ListPeers, on_change: Callable[[str, str], None]
@@ -79,16 +78,18 @@ class Restoration:
         self.readiness = LEAVING
         self._on_change(LEAVING, "")
 
-    def save(self) -> None:
-        """Record the replicas that the next process is to load. A model that is failing here, and was not owed, is not among them."""
-        resident = [each for each in self._core.cache.resident if each.stage is Stage.READY and each.model in self._file.catalogue]
-        specs = {each.name: self._file.catalogue.get(each.model) for each in resident}
+    def save(self, changing: Iterable[str]) -> None:
+        """Record the replicas that the next process is to load: those that have worked, such as the models `changing`, and those owed."""
+        cache, catalogue = self._core.cache, self._file.catalogue
+        names = {each.name for each in (*cache.resident, *cache.waiting) if each.stage is Stage.READY or each.is_restart}
+        names.update(model for model in changing if model not in map(model_of, names))
+        specs = {name: catalogue.get(model_of(name)) for name in names if model_of(name) in catalogue}
         names = {name for name, spec in specs.items() if not (spec.is_found and engine_kind(spec.engine).is_external)}
-        self._former.write(names.union(self._owed if self._has_record else ()))
+        self._former.write(names.union(self._owed if self._has_record else self.problems))
 
     def _release(self, model: str) -> None:
         self._owed = {each for each in self._owed if model_of(each) != model}
-        self.problems.pop(model, None)
+        self.problems = {name: why for name, why in self.problems.items() if model_of(name) != model}
         self._update()
 
     def _update(self) -> None:
@@ -97,29 +98,31 @@ class Restoration:
         self.readiness = RESTORING if self._owed else READY
         if self.problems:
             self.readiness = BLOCKED
-        problem = "; ".join([f"{model}: {why}" for model, why in sorted(self.problems.items())])
+        problem = "; ".join([f"{model_of(name)}: {why}" for name, why in sorted(self.problems.items())])
         self._on_change(self.readiness, without_secrets(problem).encode("utf-8", "replace").decode()[:MAX_PROBLEM])
 
-    def _set_problem(self, model: str, why: str) -> None:
-        if why and model not in self.problems:
-            log.error("rollout_blocked", model=model, why=why, fix=BLOCKED_REMEDY)
-        self.problems.pop(model, None)
+    def _set_problem(self, replica: str, why: str) -> None:
+        if why and replica not in self.problems:
+            log.error("rollout_blocked", model=model_of(replica), why=why, fix=BLOCKED_REMEDY)
+        self.problems.pop(replica, None)
         if why:
-            self.problems[model] = why
+            self.problems[replica] = why
         self._update()
 
     async def _restore(self, replica: str) -> None:
         """Load a replica. After a failure, try again once its entry has changed or its backoff has passed."""
-        model, attempts = model_of(replica), 0
+        attempts = 0
         while replica in self._owed and (why := await self._attempt(replica, is_retry=attempts > 0)) and replica in self._owed:
-            self._set_problem(model, why)
+            self._set_problem(replica, why)
             attempts += 1
             failed_with, until = self._file.catalogue, time.monotonic() + max(MIN_RETRY_S, backoff_s(attempts))
-            while time.monotonic() < until and self._file.catalogue is failed_with and not self._core.cache.serving(model):  # noqa: ASYNC110
+            while time.monotonic() < until and self._file.catalogue is failed_with:
                 await asyncio.sleep(CHECK_S)
+                if self._core.cache.find(replica) is CacheResult.HIT:  # a request has loaded it
+                    break
             await asyncio.sleep(CHECK_S)
         self._owed.discard(replica)
-        self._set_problem(model, "")
+        self._set_problem(replica, "")
 
     async def _attempt(self, replica: str, *, is_retry: bool) -> str:
         """Return why a replica blocks the rollout, or "" if it is back or no longer wanted here."""
@@ -128,14 +131,12 @@ class Restoration:
             refusal = self._file.refusals.get(model)
             return "" if refusal is None or refusal.field == "workers" else str(refusal)
         spec, is_cold = self._core.catalogue.get(model), cache.find(replica) is CacheResult.COLD_START
-        too_large = cache.budget.too_large(model, Holding(spec.memory_bytes, spec.footprint))
-        if is_cold and (too_large is not None or spec.copies.at_most):
-            elsewhere = sum([ready_count(each, model) for each in (await self._list_peers()).values()])
-            if too_large is not None:
-                return "" if elsewhere >= max(1, spec.copies.at_least) else str(too_large)
-            if elsewhere + len(cache.replica_names(model)) >= spec.copies.at_most:
-                return ""
+        if is_cold and spec.copies.at_most and await self._count_elsewhere(model) + len(cache.replica_names(model)) >= spec.copies.at_most:
+            return ""
         return await self._load(replica, is_retry=is_retry and is_cold)
+
+    async def _count_elsewhere(self, model: str) -> int:
+        return sum([ready_count(each, model) for each in (await self._list_peers()).values()])
 
     async def _load(self, replica: str, *, is_retry: bool) -> str:
         model = model_of(replica)
@@ -147,8 +148,9 @@ class Restoration:
             while self._core.is_draining:  # noqa: ASYNC110
                 await asyncio.sleep(CHECK_S)
             return await self._attempt(replica, is_retry=is_retry)
-        except NoCapacity:  # other models need the memory now
-            return self.problems.get(model, "") if is_retry else ""
+        except NoCapacity as error:  # other models need the memory now
+            is_served = self._core.cache.serving(model) or await self._count_elsewhere(model)
+            return self.problems.get(replica, "" if is_served else str(error))
         except RoostError as error:
             return str(error)
         return ""

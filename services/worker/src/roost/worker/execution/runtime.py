@@ -56,6 +56,7 @@ class Runtime:
         self.host = host
         self.preparation = preparation
         self.restart = Restart()
+        self.stands_in_for: dict[str, tuple[str, float]] = {}  # by model: the worker whose rollout has left it only here, and since when
         self.on_operators_unload: Callable[[str], None] = lambda _: None
         self._driver = driver
         self._metrics = metrics

@@ -153,8 +153,6 @@ class FileInstaller:
     def _fetched(self, spec: ModelSpec, job: FetchJob, first: Path) -> Path:
         make_folder(first.parent)
         parts = (first,) if is_hub_repository(spec.source) else shards_of(first)
-        for part in parts if self._paths.is_outdated(spec, first) else ():
-            stamp_of(part).unlink(missing_ok=True)
         for target in reversed(parts):  # the first shard goes last, so it implies that all are present
             self._fetch_part(spec if target == first else _of_other_file(spec), job, target, parts)
             if not job.bytes_of(key_of(target))[1] or not is_hub_repository(spec.source):

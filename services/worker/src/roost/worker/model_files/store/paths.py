@@ -13,6 +13,7 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
+from roost.cluster.models.hub_pin import at_commit
 from roost.cluster.models.sources import file_name, former_source, is_fetched
 from roost.service.gguf.header import shards_of
 from roost.worker.checksums import (
@@ -39,7 +40,7 @@ class ModelPaths:
         """Return where the model's file is, or will be. Raises OSError."""
         kind, _, rest = spec.source.partition(":")
         if is_fetched(spec.source):
-            return self.fetched_path(spec.source)
+            return self._revision_path(spec)
         if spec.quantized_from:
             return self.quantized_path(spec, self._catalogue.get(spec.quantized_from[0]))
         return self._models_dir / expand_home(rest) if kind == "path" else self.assembled_path(rest)
@@ -76,6 +77,14 @@ class ModelPaths:
         """Return the download path. Each remote directory gets its own folder, so that a model's shards keep their names."""
         return self._download_path(self._stored_source(source))
 
+    def _revision_path(self, spec: ModelSpec) -> Path:
+        """Return a download's path. If that has other content than the cluster has fixed, another model may be using it, so avoid it."""
+        path, pin = self.fetched_path(spec.source), spec.hub_pin
+        if pin is None or not pin.sha256:
+            return path
+        own = self.fetched_path(at_commit(spec.source, pin.commit))
+        return own if own.exists() or noted_sha256(path, self._models_dir) not in ("", pin.sha256) else path
+
     def _stored_source(self, source: str) -> str:
         """Return the source that names a model's files. A corrected pin keeps the former names, unless it has been downloaded itself."""
         former = former_source(source)
@@ -94,9 +103,7 @@ class ModelPaths:
         return self._models_dir / f"{_UNSAFE.sub('_', base.name)}-{digest}.{quantization}.gguf"
 
     def is_outdated(self, spec: ModelSpec, target: Path) -> bool:
-        """Return whether `target` was quantized from a file that has since been replaced, or is not the file that the cluster has fixed."""
-        if spec.hub_pin is not None and spec.hub_pin.sha256:
-            return noted_sha256(target, self._models_dir) not in ("", spec.hub_pin.sha256)
+        """Return whether `target` was quantized from a file that has since been replaced."""
         if not (spec.quantized_from and target.exists()):
             return False
         base_spec = self._catalogue.get(spec.quantized_from[0])

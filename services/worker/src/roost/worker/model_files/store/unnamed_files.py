@@ -76,9 +76,11 @@ class UnnamedFiles:
     def _revisions(self, catalogue: Catalogue, mentions: str) -> Iterator[_Unnamed]:
         own = recorded_revisions(self._models_dir)
         staying = {cached for spec in catalogue if (cached := self._hub_cache.revision_of(spec)) is not None}
+        mentions += repr([spec.source for spec in catalogue if self._hub_cache.revision_of(spec) is None])
         for record, cached in own.items():
+            repository = cached.folder.name.removeprefix("models--").replace("--", "/")
             with lock_unused(record) as is_free:
-                if not is_free or cached.folder.name.removeprefix("models--").replace("--", "/") in mentions:
+                if not is_free or repository in mentions or cached.folder.name in mentions:
                     staying.add(cached)
         for record, cached in own.items():
             if cached not in staying and (blobs := cached.own_blobs(staying)):
