@@ -3,10 +3,13 @@
 import shlex
 from contextlib import ExitStack
 
+import httpx
 import pytest
 import stub_hub
+from hang_timeout import HANG_TIMEOUT_S
 from secured_cluster import Cluster, clean_environment, run, wait_until
 from tiny_gguf import write_tiny_gguf
+from unique_ports import free_port
 
 pytestmark = pytest.mark.slow
 SOURCE, NAME, FILE = "hf:acme/chat-GGUF:Q4_K_M", "acme/chat-GGUF:Q4_K_M", "chat-Q4_K_M.gguf"
@@ -54,6 +57,9 @@ def test_a_late_worker_gets_the_clusters_revision_and_a_pull_prints_the_update(t
         wait_until(lambda: not team.roost("load", NAME, "--worker", "late").returncode)
         assert team.weights("late") == {old}
 
+        team.start("gateway", f"--cluster={team.address()}", f"--http-port={(port := free_port())}", "--allow-pull", "--state-dir=gateway")
+        url = f"http://127.0.0.1:{port}/api/pull"
+        assert "roost models set" in httpx.post(url, json={"model": f"hf.co/{NAME}"}, timeout=HANG_TIMEOUT_S, trust_env=False).text
         command = team.roost("pull", SOURCE).stdout.splitlines()[0].partition(": roost ")[2]
         team.roost(*shlex.split(command)).check_returncode()
         assert team.weights("late") == {old, new}

@@ -17,7 +17,7 @@ OPERATOR_HEADER: Final = "roost-operator"
 DELEGABLE_METHODS: Final = frozenset(
     {
         *(f"/roost.v1.Coordinator/{method}" for method in ("LoadModel", "UnloadModel", "UnpinModel", "DrainWorker")),
-        *(f"/roost.v1.Admin/{method}" for method in ("PutEntry", "DeleteEntry", "GetModelLogs", "ListQuantizations")),
+        *(f"/roost.v1.Admin/{method}" for method in ("PutEntry", "DeleteEntry", "GetModelLogs", "ListQuantizations", "InspectSource")),
         "/roost.v1.Scheduler/ExplainDecision",
     }
 )

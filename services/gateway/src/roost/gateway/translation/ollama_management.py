@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from roost.client import ModelSnapshot, RoostClient
-from roost.client.pull import pull_model
+from roost.client.pull import pull_model, update_command
 from roost.client.removal import remove_model
 from roost.cluster.errors import NotAllowed, RoostError, UnknownModel
 from roost.cluster.models.hub_choice import names_of
@@ -58,6 +58,13 @@ class ModelManager:
     def pull(self, call: HttpCall, source: str) -> AsyncGenerator[tuple[int, int], None]:
         """Start `pull_model` for the request's caller. Raises NotAllowed."""
         return pull_model(self._client, source, on_behalf_of=self._trusted(call, "add a model: use `roost pull`"))
+
+    async def update_notice(self, call: HttpCall, source: str) -> bytes:
+        """Return a status line if the hub has a newer revision of a pulled model and the caller may change models, or else b""."""
+        with suppress(NotAllowed):
+            if command := await update_command(self._client, source, on_behalf_of=self._trusted(call, "update a model")):
+                return json.dumps({"status": f"the hub has a newer revision; to roll it out, run: {command}"}).encode() + b"\n"
+        return b""
 
     async def remove(self, call: HttpCall, name: str) -> None:
         """Remove a model and its downloaded files, or an alias, for the request's caller. Raises NotAllowed, and as `remove_model` does."""
@@ -131,6 +138,10 @@ class _Routes:
         source = hub_source(check_model_name(request.model or request.name))
         if source and not (hub_file(source).tag or hub_file(source).path):
             source += _LATEST  # Ollama takes only GGUF files
+        if source and request.stream is not False and (notice := await self._manager.update_notice(call, source)):
+            yield StreamStart([NDJSON])
+            yield notice + b'{"status": "success"}\n'
+            return
         if (steps := await self._start_pull(call, request, source)) is None:
             yield json_line({"status": "success"})
             return

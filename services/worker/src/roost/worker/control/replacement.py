@@ -12,6 +12,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.readiness import LEAVING, READY, RESTORING, pool_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1.coordinator_pb2 import ReplaceReplicasRequest
@@ -68,7 +69,8 @@ async def wait_for_rollout(model: str, stands_in_for: Mapping[str, tuple[str, fl
 
 
 def _holds_or_owes(report: WorkerLoadReport, model: str) -> bool:
-    return report.readiness == RESTORING or any(each.name == model for each in (*report.models, *report.failing))
+    names = {each.name for each in report.models} | {model_of(each.name) for each in report.failing}
+    return report.readiness == RESTORING or model in names
 
 
 async def replace_replicas(
