@@ -233,6 +233,8 @@ def test_the_values_of_the_previous_release_are_accepted(values):
         ("ingress.hosts={https://llm.example.com}", "hosts"),
         ("ingress.tlsSecret=llm-tls", "ingress.hosts"),
         ("tls.enabled=yes", "enabled"),
+        ("models=[models.a", "TOML"),
+        ("workers.autoscaling.maxCount=2", "maxCount"),
         ("pools.A100.count=1", "A100"),
         ("pools.gpu.count=many", "count"),
         ("pools.gpu.count=0,pools.gpu.autoscaling.maxCount=2", "count"),

@@ -58,7 +58,7 @@ workers:
   volumes: [] # more pod volumes, such as a shared claim with model files
   volumeMounts: [] # where the worker mounts them
 
-# More pools of workers, by name. Each has the keys of `workers`, and takes those that it lacks from there; its count defaults to 1.
+# More pools of workers, by name. Each has the keys of `workers`, and takes those that it lacks from there, except count (1) and autoscaling.
 # Such as: {h100: {count: 2, image: "roost-worker:vllm", nodeSelector: {gpu: h100}, resources: {limits: {memory: 64Gi, nvidia.com/gpu: 4}}}}
 pools: {}
 
@@ -88,7 +88,7 @@ gateway:
 ingress: # for the gateway; with tls.enabled, the Ingress reaches it over TLS
   hosts: [] # DNS names; empty for no Ingress. With tls.enabled, the gateway's certificate includes them
   grpcHosts: [] # other DNS names, for the gRPC API
-  parentRefs: [] # Gateways of the Gateway API, such as [{name: public}], for an HTTPRoute and a GRPCRoute instead of Ingresses
+  parentRefs: [] # Gateways of the Gateway API, such as [{name: public}], for an HTTPRoute and a GRPCRoute instead of Ingresses; with tls.enabled, add a BackendTLSPolicy
   className: "" # empty: the cluster's default
   tlsSecret: "" # Secret with the Ingress controller's certificate for the hosts
   annotations: {} # raise your controller's read timeout and body size limit here, and turn off its response buffering

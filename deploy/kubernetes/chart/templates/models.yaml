@@ -1,3 +1,7 @@
+{{- /* Older versions of Helm lack fromToml, and `tpl` keeps them from parsing it. */}}
+{{- if semverCompare ">=3.17.0-0" .Capabilities.HelmVersion.Version }}
+{{- with tpl "{{ (fromToml .Values.models).Error | default \"\" }}" . }}{{ fail (printf "models is not valid TOML: %s" .) }}{{ end }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:

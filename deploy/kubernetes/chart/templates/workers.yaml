@@ -4,6 +4,9 @@
 {{- $domain := printf "%s.%s" $name (include "roost.domain" .root) }}
 {{- $storage := include "roost.storage" . | fromYaml }}
 {{- $autoscaling := .values.autoscaling | default dict }}
+{{- if and (int $autoscaling.maxCount) (lt (int $autoscaling.maxCount) (int .values.count)) }}
+{{- fail (printf "%s: autoscaling.maxCount is below count; raise it, or set it to 0 for no autoscaling" $name) }}
+{{- end }}
 {{- $scales := gt (int $autoscaling.maxCount) (int .values.count) }}
 {{- /* Without a coordinator, nothing gives the workers turns. Their file is then not updated in place, and a change replaces the pods. */}}
 {{- $follows_models := .root.Values.coordinator.enabled }}

@@ -15,7 +15,7 @@ from roost.cluster.gpu_status import GPU_LOST, remedy_for
 from roost.cluster.models.replica_names import label_of, model_of
 from roost.cluster.models.replicas import labelled
 from roost.cluster.reach import REMEDY, UNREACHABLE, is_called_directly, status_of
-from roost.cluster.readiness import BLOCKED, BLOCKED_REMEDY
+from roost.cluster.readiness import BLOCKED, blocked_remedy
 from roost.cluster.worker_state import CacheCounters, Liveness, WorkerState
 from roost.service.catalogue_file import truncate_names
 from roost.v1.admin_pb2 import GetConfigStatusResponse
@@ -97,7 +97,7 @@ def _check_worker(worker: WorkerSnapshot, wall_s: float) -> Iterator[Finding]:
 def _check_rollout(state: WorkerState) -> Iterator[Finding]:
     name = state.node_id
     if state.readiness == BLOCKED:
-        yield broken(f"a rollout has stopped at {name}: {state.readiness_problem or 'see its log'}", BLOCKED_REMEDY)
+        yield broken(f"a rollout has stopped at {name}: {state.readiness_problem or 'see its log'}", blocked_remedy(name))
     if state.is_draining:
         yield warning(f"{name} is draining and accepts no new requests", f"`roost drain {name} --resume`, if this is unintended")
 

@@ -19,7 +19,7 @@ from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut, ClusterUnreachable
 from roost.client.results import ClusterState, WorkerSnapshot
 from roost.cluster.errors import ChangeRefused, RoostError, UnknownWorker
-from roost.cluster.readiness import BLOCKED, BLOCKED_REMEDY, RESTORING
+from roost.cluster.readiness import BLOCKED, RESTORING, blocked_remedy
 from roost.cluster.worker_state import Liveness
 
 POLL_S = 0.2
@@ -131,7 +131,7 @@ async def _wait_ready(client: RoostClient, name: str, deadline: float | None) ->
                 seen_at = time.monotonic()
                 if worker.state.readiness == BLOCKED:
                     why = worker.state.readiness_problem or "see its log"
-                    raise ChangeRefused("rollout", f"has stopped, because a model now fails on {name} ({why}); {BLOCKED_REMEDY}")
+                    raise ChangeRefused(name, f"a model that worked now fails, so the restart stops here ({why}); {blocked_remedy(name)}")
                 if worker.state.readiness != RESTORING:
                     return
         await asyncio.sleep(POLL_S)

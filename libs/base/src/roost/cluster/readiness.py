@@ -14,7 +14,10 @@ BLOCKED: Final = "blocked"  # one of them has failed
 LEAVING: Final = "leaving"  # it still serves, but stops once its replicas have replacements
 
 MAX_PROBLEM: Final = 400
-BLOCKED_REMEDY: Final = "correct or undo the change; to go on without that replica, run `roost unload MODEL --worker NAME`"
+
+
+def blocked_remedy(worker: str) -> str:
+    return f"correct or undo the change; to go on without that replica, run `roost unload MODEL --worker {worker}`"
 
 
 def check_readiness(readiness: str, problem: str) -> None:

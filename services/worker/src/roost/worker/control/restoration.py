@@ -16,7 +16,7 @@ from roost.cluster.errors import NoCapacity, RoostError, WorkerDraining
 from roost.cluster.memory.victims import Victims
 from roost.cluster.model_spec import engine_kind
 from roost.cluster.models.replica_names import model_of, number_of, numbered
-from roost.cluster.readiness import BLOCKED, BLOCKED_REMEDY, LEAVING, MAX_PROBLEM, READY, RESTORING
+from roost.cluster.readiness import BLOCKED, LEAVING, MAX_PROBLEM, READY, RESTORING, blocked_remedy
 from roost.cluster.redaction import without_secrets
 from roost.cluster.worker_state import CacheResult
 from roost.placement.state.failures import backoff_s
@@ -98,12 +98,12 @@ class Restoration:
         self.readiness = RESTORING if self._owed else READY
         if self.problems:
             self.readiness = BLOCKED
-        problem = "; ".join([f"{model_of(name)}: {why}" for name, why in sorted(self.problems.items())])
+        problem = "; ".join([why if model_of(name) in why else f"{model_of(name)}: {why}" for name, why in sorted(self.problems.items())])
         self._on_change(self.readiness, without_secrets(problem).encode("utf-8", "replace").decode()[:MAX_PROBLEM])
 
     def _set_problem(self, replica: str, why: str) -> None:
         if why and replica not in self.problems:
-            log.error("rollout_blocked", model=model_of(replica), why=why, fix=BLOCKED_REMEDY)
+            log.error("rollout_blocked", model=model_of(replica), why=why, fix=blocked_remedy(self._core.node_id))
         self.problems.pop(replica, None)
         if why:
             self.problems[replica] = why
