@@ -215,6 +215,7 @@ services:
     environment:
       <<: *cli
       ROOST_PUBLISHED_ON: ${ROOST_LISTEN:-127.0.0.1}
+      ROOST_GRAFANA_PORT: ${ROOST_GRAFANA_PORT:-3000} # the console links to it
       ROOST_GATEWAY_CLUSTER: *cluster
       ROOST_GATEWAY_HTTP_PORT: ${ROOST_HTTP_PORT:-8080} # the console shows it in its examples
       ROOST_GATEWAY_REQUIRE_KEYS: &keys ${ROOST_REQUIRE_KEYS:-${ROOST_GATEWAY_REQUIRE_KEYS:-${ROOST_LISTEN:+true}}}
@@ -285,6 +286,7 @@ services:
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB
+      - --query.lookback-delta=1m # or the series of the last run linger for 5 minutes after `up`
       - --enable-feature=exemplar-storage # links gateway metrics to traces
       - --log.level=warn
       - --web.cors.origin=none

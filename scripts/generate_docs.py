@@ -32,6 +32,7 @@ from roost.service.records.spool import Spool
 from roost.service.settings import settings_table
 from roost.service.telemetry.metrics import ServiceMetrics
 from roost.v1 import admin_pb2, coordinator_pb2, gateway_hub_pb2, gossip_pb2, inference_pb2, records_pb2, scheduler_pb2, worker_pb2
+from roost.worker.machine_metrics import MachineMetrics
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.settings import WorkerSettings
 
@@ -95,6 +96,7 @@ def parts() -> dict[str, str]:
     ServiceMetrics("coordinator", shared)
     CoordinatorMetrics(coordinator, "weighted-score")
     WorkerMetrics(worker)
+    worker.register(MachineMetrics(DOCS, None))
     GossipMetrics(gossip, "weighted-score")
     GatewayMetrics(gateway)
     RequestRecorder((), None, DOCS, gateway, KeyRing(), Lineage)

@@ -14,13 +14,38 @@ route:
 receivers:
   - name: page-only
 
+# One cause sends one notification. The overview's table "Firing alerts" is generated from these rules, and hides the same alerts.
 inhibit_rules:
   # When nothing can be scheduled, suppress the alerts that follow from that.
   - source_matchers: ['alertname=~"RoostCoordinatorDown|RoostNoLiveWorkers"']
     target_matchers: ['severity="warning"']
-  # Both alerts cover the same errors, so send only the more urgent one.
-  - source_matchers: ["alertname=RoostErrorBudgetBurning"]
-    target_matchers: ["alertname=RoostErrorBudgetLeaking"]
-  # Both alerts cover the schedulers' rejections, so send only the one that fires first.
-  - source_matchers: ["alertname=RoostRefusalsHigh"]
-    target_matchers: ["alertname=RoostAttemptsFailing"]
+  - source_matchers: ['alertname="RoostNoLiveWorkers"']
+    target_matchers: ['alertname=~"RoostRequestsFailing|RoostErrorBudgetBurning"']
+
+  # The same failed requests, from the most urgent alert to the least.
+  - source_matchers: ['alertname="RoostRequestsFailing"']
+    target_matchers: ['alertname=~"RoostErrorBudgetBurning|RoostErrorBudgetLeaking|RoostModelFailing|RoostAttemptsFailing|RoostRefusalsHigh"']
+  - source_matchers: ['alertname="RoostErrorBudgetBurning"']
+    target_matchers: ['alertname="RoostErrorBudgetLeaking"']
+  - source_matchers: ['alertname="RoostRefusalsHigh"']
+    target_matchers: ['alertname="RoostAttemptsFailing"']
+
+  # A cause silences its effects on the same model or machine.
+  - source_matchers: ['alertname=~"RoostModelFailing|RoostRolloutStopped"']
+    target_matchers: ['alertname="RoostModelLoadsFailing"']
+    equal: [model]
+  - source_matchers: ['alertname=~"RoostGpuLost|RoostDiskFull"']
+    target_matchers: ['alertname=~"RoostModelLoadsFailing|RoostLoadOverdue|RoostWorkerSlow"']
+    equal: [worker]
+  - source_matchers: ['alertname="RoostWorkerRestarting"']
+    target_matchers: ['alertname=~"RoostWorkerDead|RoostWorkerUnreachable|RoostWorkerDisconnected"']
+    equal: [worker]
+  - source_matchers: ['alertname=~"RoostWorkerDead|RoostWorkerNotCallable"']
+    target_matchers: ['alertname=~"RoostWorkerUnreachable|RoostWorkerDisconnected"']
+    equal: [worker]
+
+  # The same waits.
+  - source_matchers: ['alertname=~"RoostQueueGrowing|RoostCacheThrashing"']
+    target_matchers: ['alertname=~"RoostClientsWaiting|RoostFirstTokenSlow"']
+  - source_matchers: ['alertname="RoostClientsWaiting"']
+    target_matchers: ['alertname="RoostFirstTokenSlow"']

@@ -153,6 +153,7 @@ services:
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB
+      - --query.lookback-delta=1m
       - --enable-feature=exemplar-storage
       - --log.level=warn
       - --web.cors.origin=none

@@ -9,8 +9,8 @@ rule_files:
 
 alerting: # used only with the `alert` profile
   alertmanagers:
-    - static_configs:
-        - targets: [alertmanager:9093]
+    - dns_sd_configs: # unlike a fixed target, this logs no error without it
+        - {names: [alertmanager], type: A, port: 9093, refresh_interval: 10s}
 
 scrape_configs:
   - job_name: roost-coordinator

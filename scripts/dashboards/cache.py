@@ -4,17 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from dashboards.expressions import MODEL_FILTERS, TARGET, maximum, named, nonzero_rate, rate, selector, share, total
+from dashboards.expressions import MODEL_FILTERS, TARGET, maximum, mean, named, nonzero_rate, rate, total
 from dashboards.overview import ANNOTATIONS, MODEL, NO_PROMPTS, PROCESSES, model_hit_rate, prompt_hit_rate
 from dashboards.panels import Dashboard, Panel, Query, Row
 
 _ON_GPU: Final = 'pool!="host"'
-
-
-def _last_hour(counter: str) -> str:
-    """Return a counter's rise. increase() ignores a first sample, so a series younger than the window counts in full."""
-    series = selector(counter, filters=MODEL_FILTERS)
-    return f"sum by (model) (({series} unless {series} offset 1h) or increase({series}[1h]))"
 
 
 def _by_gpu(metric: str) -> str:
@@ -52,7 +46,7 @@ MODELS: Final = Row(
             "Load time by model",
             "Mean duration of the loads that finished in the last hour. That is what a miss costs.",
             "s",
-            (Query(share(_last_hour("roost_model_load_seconds_sum"), _last_hour("roost_model_load_seconds_count")), "{{model}}"),),
+            (Query(mean("roost_model_load_seconds", "model", filters=MODEL_FILTERS, over="1h"), "{{model}}"),),
             no_data_text="no loads",
         ),
         Panel(

@@ -1,15 +1,32 @@
-"""The workers and processes dashboard: which worker is slow, and whether Roost's own processes are well."""
+"""The workers and processes dashboard: the hardware, which worker is slow, and whether Roost's own processes are well."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from dashboards.expressions import MODEL_FILTERS, TARGET, maximum, mean, named, nonzero_rate, quantile, rate, selector, total
+from dashboards.expressions import (
+    MODEL_FILTERS,
+    TARGET,
+    increase,
+    labelled,
+    maximum,
+    mean,
+    named,
+    nonzero_rate,
+    quantile,
+    rate,
+    selector,
+    total,
+)
 from dashboards.overview import ANNOTATIONS, MODEL, PROCESSES
-from dashboards.panels import Dashboard, Panel, Query, Row
+from dashboards.panels import Dashboard, Panel, PanelKind, Query, Row
 
 _ALIVE: Final = selector("roost_gossip_members", 'status="alive"')
 _NO_SIDECARS: Final = "no sidecars"
+_REPLICA: Final = ("pool", "model", "replica")
+# A worker without GPUs has no pools.
+_PLANNED: Final = f"{total('roost_pool_used_bytes', *TARGET, 'pool')} or {labelled(total('roost_cache_bytes', *TARGET), 'pool', 'host')}"
+_CRASHES: Final = increase("roost_model_unloads_total", *TARGET, "model", where='reason="crashed"', filters=MODEL_FILTERS, over="10m")
 
 WORKERS: Final = Row(
     "Workers",
@@ -122,12 +139,79 @@ VIEWS: Final = Row(
         ),
     ),
 )
+HARDWARE: Final = Row(
+    "Hardware",
+    (
+        Panel(
+            "Replicas by device",
+            "A row for each replica on each of its GPUs, or on the host if it has none.",
+            "short",
+            (
+                Query(
+                    named(maximum("roost_replica_state", *TARGET, *_REPLICA, filters=MODEL_FILTERS), *_REPLICA),
+                    "{{worker}} {{pool}}: {{model}} #{{replica}}",
+                ),
+            ),
+            PanelKind.TIMELINE,
+            states=((1, "asleep", "blue"), (2, "loading", "orange"), (3, "ready", "green"), (4, "overdue", "red")),
+            no_data_text="no model is loaded",
+            width=24,
+            height=12,
+        ),
+        Panel(
+            "Planned and measured memory",
+            "What Roost counts for the models (dashed), and what is in use. A GPU's use includes other programs. The host's is the "
+            "resident memory of the worker and its servers. Use far above the plan ends in a killed server.",
+            "decbytes",
+            (
+                Query(named(maximum("roost_pool_measured_bytes", *TARGET, "pool"), "pool"), "{{worker}} {{pool}}"),
+                Query(named(_PLANNED, "pool"), "{{worker}} {{pool}} planned"),
+            ),
+            dashed="planned$",
+            width=12,
+        ),
+        Panel(
+            "CPU by worker",
+            "Cores that the worker and its model servers keep busy. Utilisation by GPU has the same for GPUs.",
+            "suffix: cores",
+            (Query(named(rate("roost_host_cpu_seconds_total", *TARGET)), "{{worker}}"),),
+            width=12,
+        ),
+        Panel(
+            "Free disk",
+            "Free space in each worker's models folder. A download needs its whole size.",
+            "decbytes",
+            (Query(named(maximum("roost_disk_free_bytes", *TARGET)), "{{worker}}"),),
+        ),
+        Panel(
+            "Restarts",
+            "Restarts of Roost's processes, and crashes of model servers, in the last 10 minutes.",
+            "short",
+            (
+                Query(f"max by (instance) (changes({selector('process_start_time_seconds')}[10m])) > 0", "{{instance}}"),
+                Query(f"{named(_CRASHES, 'model')} > 0", "{{worker}}: {{model}}"),
+            ),
+            decimals=0,
+            no_data_text="no restarts",
+        ),
+        Panel(
+            "Problems by worker",
+            "When each worker was dead, silent or unreachable, had lost a GPU, or had an overdue load. The schedulers report this.",
+            "short",
+            (Query(f"clamp_max({maximum('roost_worker_problem', 'worker', 'problem')}, 1)", "{{worker}}: {{problem}}"),),
+            PanelKind.TIMELINE,
+            states=((1, "problem", "red"),),
+            no_data_text="none seen",
+        ),
+    ),
+    number=100,
+)
 
 DASHBOARD: Final = Dashboard(
     "control",
     "Roost workers and processes",
-    "Which worker is slow, and whether Roost's own processes are well.",
-    (WORKERS, PROCESSES_ROW, VIEWS),
+    "What each GPU and machine holds, which worker is slow, and whether Roost's own processes are well.",
+    (HARDWARE, WORKERS, PROCESSES_ROW, VIEWS),
     (*PROCESSES, MODEL),
     ANNOTATIONS,
 )

@@ -2,10 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
-from dashboards.expressions import FAILED, MODEL_FILTERS, TARGET, WINDOW, maximum, mean, named, rate, selector, share, total
+from dashboards.alerts import FIRING_ALERTS
+from dashboards.expressions import (
+    FAILED,
+    MODEL_FILTERS,
+    NOW,
+    QUIET_NOW,
+    TARGET,
+    WINDOW,
+    increase,
+    maximum,
+    mean,
+    named,
+    rate,
+    selector,
+    share,
+    total,
+)
 from dashboards.panels import Annotation, Dashboard, Panel, PanelKind, Query, Row, Variable
+from dashboards.problems import PROBLEMS, not_scraped
 
 PROCESSES: Final = (
     Variable("cluster", "cluster", "roost_build_info", "Clusters to show, if Prometheus adds a cluster label."),
@@ -15,6 +33,10 @@ PROCESSES: Final = (
 MODEL: Final = Variable("model", "model", "roost_cache_lookups_total", "Models to show in per-model panels.")
 NO_REQUESTS: Final = "no requests at a gateway"
 NO_PROMPTS: Final = "no server counts cached tokens"
+GATEWAY_DOWN: Final = (-1, "a gateway is down", "red")
+_FROM_ZERO: Final = ((None, "text"), (0, "green"))  # missing data gets the first colour
+_REQUESTS: Final = "roost_gateway_requests_total"
+_BACKGROUND: Final = f"{selector('roost_decider_background_queued')} or {selector('roost_background_requests')}"
 _DEAD: Final = selector("roost_workers", 'liveness="dead"')
 ANNOTATIONS: Final = (
     Annotation("A worker died", f"max(delta({_DEAD}[{WINDOW}])) > 0", "red", "a worker is dead"),
@@ -25,13 +47,41 @@ ANNOTATIONS: Final = (
 def model_hit_rate(*by: str, filters: str) -> str:
     """Return the query for the share of requests whose model was loaded."""
     lookups = "roost_cache_lookups_total"
-    return share(rate(lookups, *by, where='result="hit"', filters=filters), rate(lookups, *by, filters=filters))
+    return share(increase(lookups, *by, where='result="hit"', filters=filters), increase(lookups, *by, filters=filters))
 
 
 def prompt_hit_rate(*by: str, filters: str) -> str:
     """Return the query for the share of prompt tokens that were cached."""
     tokens = "roost_prefill_tokens_total"
-    return share(rate(tokens, *by, where='result="reused"', filters=filters), rate(tokens, *by, filters=filters))
+    return share(increase(tokens, *by, where='result="reused"', filters=filters), increase(tokens, *by, filters=filters))
+
+
+def _failed(over: str) -> str:
+    return share(increase(_REQUESTS, where=FAILED, over=over), increase(_REQUESTS, over=over))
+
+
+def _ttft(over: str) -> str:
+    def both(suffix: str) -> str:
+        answered, unanswered = (increase(f"roost_gateway_{name}_seconds_{suffix}", over=over) for name in ("first_token", "unanswered"))
+        return f"({answered} + ({unanswered} or vector(0)))"  # a gateway of release 0.5.0 has only the first
+
+    return f"{both('sum')} / ({both('count')} > 0)"
+
+
+def _token_speed(over: str) -> str:
+    return f"1 / ({mean('roost_time_per_output_token_seconds', filters=MODEL_FILTERS, over=over)} > 0)"
+
+
+def _now(query: Callable[[str], str]) -> str:
+    return f"{query(NOW)} or {query(QUIET_NOW)}"
+
+
+def _unless_gateway_is_down(query: str) -> str:
+    """Give the value of GATEWAY_DOWN while a gateway does not respond, because nobody counts its clients."""
+    running = selector("roost_gateway_running")
+    all_are_gone = f"(present_over_time({running}[1h]) unless on () {running})"
+    silent = not_scraped('service="gateway"')
+    return f"{GATEWAY_DOWN[0]} * group({silent} or {all_are_gone}) or {query}"
 
 
 SERVED: Final = Row(
@@ -39,56 +89,60 @@ SERVED: Final = Row(
     (
         Panel(
             "Failed requests",
-            "Share of clients' requests that failed, each counted once after its retries. A caller's own mistake does not count.",
+            "Share of clients' requests that failed in the last 2 minutes, or in 5 if those had none. A caller who left after 10 s with "
+            "nothing counts, and a caller's own mistake does not.",
             "percentunit",
-            (Query(share(rate("roost_gateway_requests_total", where=FAILED), rate("roost_gateway_requests_total")), "failed"),),
+            (Query(_unless_gateway_is_down(_now(_failed)), "failed"),),
             PanelKind.NUMBER,
-            steps=((None, "green"), (0.01, "orange"), (0.05, "red")),
+            steps=(*_FROM_ZERO, (0.01, "orange"), (0.05, "red")),
+            states=(GATEWAY_DOWN,),
             details="queues",
             decimals=1,
             no_data_text=NO_REQUESTS,
-            width=4,
-            height=6,
+            width=6,
+            height=4,
         ),
         Panel(
             "Mean TTFT",
-            "Mean time to first token, from a request's arrival at a gateway. An unstreamed one counts until its prefill ended.",
+            "Mean time to first token, from a request's arrival at a gateway, in the same window. An unstreamed one counts until its "
+            "prefill ended, and one that gave up before its first token counts with its whole wait.",
             "s",
-            (Query(mean("roost_gateway_first_token_seconds"), "mean"),),
+            (Query(_unless_gateway_is_down(_now(_ttft)), "mean"),),
             PanelKind.NUMBER,
-            steps=((None, "green"), (5, "orange"), (30, "red")),
+            steps=(*_FROM_ZERO, (5, "orange"), (30, "red")),
+            states=(GATEWAY_DOWN,),
             details="queues",
             no_data_text=NO_REQUESTS,
-            width=4,
-            height=6,
+            width=6,
+            height=4,
         ),
         Panel(
             "Queued requests",
             "Requests that wait now: in a scheduler, at a worker, in a model server, or for a retry. Background work is left out.",
             "short",
-            (Query(f"{total('roost_queued_requests')} or vector(0)", "queued"),),
+            # An empty queue has no series. The second metric shows that a scheduler or a worker is there to say so.
+            (Query(f"{total('roost_queued_requests')} or 0 * max({_BACKGROUND})", "queued"),),
             PanelKind.NUMBER,
-            steps=((None, "green"), (10, "orange"), (100, "red")),
+            steps=(*_FROM_ZERO, (10, "orange"), (100, "red")),
             details="queues",
+            no_data_text="no scheduler is scraped",
             width=4,
-            height=6,
+            height=4,
         ),
         Panel(
-            "Firing alerts",
-            "docs/dashboards.md says what to look at and what to do.",
-            "short",
-            (
-                Query(
-                    'max by (alertname, severity, worker, model, tenant) (ALERTS{alertname=~"Roost.*", alertstate="firing"})',
-                    "{{alertname}}",
-                ),
-            ),
-            PanelKind.TABLE,
-            details="control",
-            no_data_text="no alerts",
-            width=12,
-            height=6,
+            "Requests and token speed",
+            "Clients' finished requests per second, and the mean speed of one response after its first token.",
+            "reqps",
+            (Query(rate(_REQUESTS, over=NOW), "requests"), Query(_now(_token_speed), "token speed", "suffix: tok/s")),
+            PanelKind.NUMBER,
+            steps=_FROM_ZERO[:1],
+            details="queues",
+            no_data_text=NO_REQUESTS,
+            height=4,
+            number=18,
         ),
+        PROBLEMS,
+        FIRING_ALERTS,
     ),
 )
 WAITS: Final = Row(
@@ -122,12 +176,12 @@ PLACEMENT: Final = Row(
     (
         Panel(
             "Models on workers",
-            "A row for each replica. Long bars are healthy. Short ones that alternate mean that models evict each other.",
+            "A row for each model on each worker. Long bars are healthy. Short ones that alternate mean that models evict each other.",
             "short",
             (Query(named(maximum("roost_model_state", *TARGET, "model", filters=MODEL_FILTERS), "model"), "{{worker}}: {{model}}"),),
             PanelKind.TIMELINE,
             states=((1, "asleep", "blue"), (2, "loading", "orange"), (3, "ready", "green")),
-            details="cache",
+            details="control",
             no_data_text="no model is loaded",
             width=24,
             height=10,

@@ -5,9 +5,13 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any, Final
 
+from dashboards.expressions import WINDOW
+
 SCHEMA_VERSION: Final = 42
+MIN_STEP: Final = "30s"  # Grafana's rate interval is at least 4 steps, which suits long responses and little traffic
 COLUMNS: Final = 24
 DATASOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 Json = dict[str, Any]
@@ -24,10 +28,20 @@ class PanelKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """A PromQL query. `legend` may refer to labels, as in "{{instance}} busy"."""
+    """A PromQL query. `legend` may refer to labels, as in "{{instance}} busy". `unit` replaces its panel's."""
 
     expression: str
     legend: str
+    unit: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Column:
+    """A table's column, which shows a label. `texts` replaces its values."""
+
+    label: str
+    texts: Mapping[str, str] = field(default_factory=dict)
+    colour: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,8 +49,10 @@ class Panel:
     """One dashboard panel. `description` explains what it shows and which values are healthy. `unit` is a Grafana unit ID.
 
     Set `is_stacked` only if the series add up to a whole. `dashed` is a regular expression for the legends to draw dashed, such as limits
-    and high quantiles. `steps` are colour thresholds as (lower bound, colour). `states` gives a timeline's values their names and colours.
+    and high quantiles. `steps` are colour thresholds as (lower bound, colour). `states` gives values their names and colours.
     `details` names the dashboard that the panel links to.
+
+    People embed panels by their IDs, which count through a dashboard. So a panel that is added before its end needs a fixed `number`.
     """
 
     title: str
@@ -54,6 +70,8 @@ class Panel:
     no_data_text: str = "nothing yet"
     width: int = 8
     height: int = 8
+    columns: tuple[Column, ...] = ()
+    number: int = 0
 
     @property
     def has_thresholds(self) -> bool:
@@ -62,10 +80,11 @@ class Panel:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A titled group of panels, laid out left to right and wrapped."""
+    """A titled group of panels, laid out left to right and wrapped. With a `number`, it and its panels count from there."""
 
     title: str
     panels: tuple[Panel, ...]
+    number: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,17 +210,17 @@ def _annotation(annotation: Annotation) -> Json:
 
 def _layout(rows: Sequence[Row]) -> Iterator[Json]:
     """Yield the JSON of each row heading and panel, with IDs and grid positions."""
-    number, top = 0, 0
+    shared_numbers, top = count(1), 0
     for row in rows:
-        number += 1
-        yield {"collapsed": False, "gridPos": _place(0, top, COLUMNS, 1), "id": number, "panels": [], "title": row.title, "type": "row"}
+        numbers = count(row.number) if row.number else shared_numbers
+        place = _place(0, top, COLUMNS, 1)
+        yield {"collapsed": False, "gridPos": place, "id": next(numbers), "panels": [], "title": row.title, "type": "row"}
         top += 1
         left = below = 0
         for panel in row.panels:
             if left + panel.width > COLUMNS:
                 top, left, below = top + below, 0, 0
-            number += 1
-            yield _panel(panel, number, _place(left, top, panel.width, panel.height))
+            yield _panel(panel, panel.number or next(numbers), _place(left, top, panel.width, panel.height))
             left, below = left + panel.width, max(below, panel.height)
         top += below
 
@@ -215,13 +234,14 @@ def _panel(panel: Panel, number: int, place: Json) -> Json:
     return {
         "datasource": DATASOURCE,
         "description": panel.description,
-        "fieldConfig": {"defaults": _defaults(panel), "overrides": [_dashed(panel.dashed)] if panel.dashed else []},
+        "fieldConfig": {"defaults": _defaults(panel), "overrides": list(_overrides(panel))},
         "gridPos": place,
         "id": number,
         "links": [_link(panel.details)] if panel.details else [],
         "options": shape,
         "targets": [_target(query, letter, panel.kind) for query, letter in zip(panel.queries, "ABCDEFGH", strict=False)],
         "title": panel.title,
+        **({"transformations": _only(panel.columns)} if panel.columns else {}),
         "type": panel.kind.value,
     }
 
@@ -238,12 +258,41 @@ def _target(query: Query, letter: str, kind: PanelKind) -> Json:
         "exemplar": kind is PanelKind.GRAPH and "_bucket" in query.expression,  # link to traces, if there are any
         "expr": query.expression,
         "legendFormat": query.legend,
-        "range": kind is not PanelKind.TABLE,
+        "range": kind not in (PanelKind.NUMBER, PanelKind.TABLE),
         "refId": letter,
     }
     if kind is PanelKind.TABLE:
         return {**target, "format": "table", "instant": True}
+    if kind is PanelKind.NUMBER:  # a range would show its last value for as long as that is in view
+        return {**target, "instant": True}
+    if WINDOW in query.expression:
+        return {**target, "interval": MIN_STEP}
     return target
+
+
+def _only(columns: Sequence[Column]) -> list[Json]:
+    labels = [column.label for column in columns]
+    return [
+        {"id": "filterFieldsByName", "options": {"include": {"names": labels}}},
+        {"id": "organize", "options": {"indexByName": {label: at for at, label in enumerate(labels)}}},
+    ]
+
+
+def _overrides(panel: Panel) -> Iterator[Json]:
+    if panel.dashed:
+        yield _dashed(panel.dashed)
+    for query, letter in zip(panel.queries, "ABCDEFGH", strict=False):
+        if query.unit:
+            yield {"matcher": {"id": "byFrameRefID", "options": letter}, "properties": [{"id": "unit", "value": query.unit}]}
+    for column in panel.columns:
+        properties: list[Json] = [{"id": "noValue", "value": "-"}]  # the default is for a table without rows
+        if column.texts:
+            texts = {value: {"index": at, "text": text} for at, (value, text) in enumerate(column.texts.items())}
+            properties.append({"id": "mappings", "value": [{"options": texts, "type": "value"}]})
+        if column.colour:
+            properties.append({"id": "color", "value": {"fixedColor": column.colour, "mode": "fixed"}})
+            properties.append({"id": "custom.cellOptions", "value": {"type": "color-text"}})
+        yield {"matcher": {"id": "byName", "options": column.label}, "properties": properties}
 
 
 def _defaults(panel: Panel) -> Json:
@@ -251,8 +300,10 @@ def _defaults(panel: Panel) -> Json:
     if panel.kind is PanelKind.GRAPH:
         defaults |= {"color": {"mode": "palette-classic"}, "custom": _graph_style(panel), "min": 0}
     if panel.kind is PanelKind.TIMELINE:
+        defaults["custom"] = {"fillOpacity": 80, "lineWidth": 0}
+    if panel.states:
         states = {str(value): {"color": colour, "index": at, "text": text} for at, (value, text, colour) in enumerate(panel.states)}
-        defaults |= {"custom": {"fillOpacity": 80, "lineWidth": 0}, "mappings": [{"options": states, "type": "value"}]}
+        defaults["mappings"] = [{"options": states, "type": "value"}]
     if panel.has_thresholds:
         defaults["thresholds"] = {"mode": "absolute", "steps": [{"color": colour, "value": value} for value, colour in panel.steps]}
     optional = {"decimals": panel.decimals, "max": panel.maximum}
@@ -283,7 +334,7 @@ _OPTIONS_BY_KIND: Final[Mapping[PanelKind, Json]] = {
     },
     PanelKind.NUMBER: {
         "colorMode": "value",
-        "graphMode": "area",
+        "graphMode": "none",
         "justifyMode": "auto",
         "orientation": "auto",
         "reduceOptions": {"calcs": ["lastNotNull"], "fields": "", "values": False},

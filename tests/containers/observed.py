@@ -12,9 +12,16 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 from unique_ports import free_port
 
+from tests.containers.as_seen import as_seen
 from tests.containers.stack import WORKSPACE, Sample, eventually, run
 
 JOBS = {"coordinator": "roost-coordinator", "worker": "roost-worker", "sidecar": "roost-gossip", "gateway": "roost-gateway"}
+
+
+def shipped_panel(dashboard, title):
+    document = json.loads((WORKSPACE / f"deploy/grafana/dashboards/{dashboard}.json").read_text())
+    [panel] = [each for each in document["panels"] if each["title"] == title and each["type"] != "row"]
+    return panel
 
 
 @dataclass(frozen=True)
@@ -26,8 +33,8 @@ class Observed:
 
     def query(self, expression, at=None):
         fields = {"query": expression, "time": at or time.time()}
-        url = f"http://127.0.0.1:{self.port}/api/v1/query?{urllib.parse.urlencode(fields)}"
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=HANG_TIMEOUT_S) as response:
+        url, form = f"http://127.0.0.1:{self.port}/api/v1/query", urllib.parse.urlencode(fields).encode()
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, form, timeout=HANG_TIMEOUT_S) as response:
             result = json.loads(response.read())["data"]["result"]
         return [Sample(element["metric"], float(element["value"][1])) for element in result]
 
@@ -35,7 +42,7 @@ class Observed:
         return sum(sample.value for sample in self.query(expression))
 
     def panel(self, dashboard, title, window_s=20, instance=".*"):
-        """Return what a shipped panel shows, by legend. Grafana's rate interval starts `window_s` ago.
+        """Return what a shipped panel shows, by legend. Grafana's rate interval, and the first row's windows, start `window_s` ago.
 
         On a busy machine a scrape can time out, which hides its process's series until the next one. Such a moment is passed over.
         """
@@ -49,15 +56,20 @@ class Observed:
         return eventually(read, what="a scrape of every process")
 
     def _panel_at(self, dashboard, title, window_s, at, instance):
-        document = json.loads((WORKSPACE / f"deploy/grafana/dashboards/{dashboard}.json").read_text())
-        [panel] = [each for each in document["panels"] if each["title"] == title and each["type"] != "row"]
         shown = {}
-        for target in panel["targets"]:
-            expression = target["expr"].replace("$__rate_interval", f"{round(window_s)}s").replace("$instance", instance)
+        for target in shipped_panel(dashboard, title)["targets"]:
+            expression = re.sub(r"\$__rate_interval|\b[25]m\b", f"{round(window_s)}s", target["expr"]).replace("$instance", instance)
             expression = re.sub(r"\$[a-z]+", ".*", expression)
             legend = target["legendFormat"].replace("{{", "{").replace("}}", "}")
             shown |= {legend.format(**sample.labels): sample.value for sample in self.query(expression, at)}
         return shown
+
+    def results(self, title):
+        """Return the samples of each query of one of the overview's stats or tables."""
+        return [self.query(re.sub(r"\$[a-z]+", ".*", target["expr"])) for target in shipped_panel("overview", title)["targets"]]
+
+    def seen(self, title):
+        return as_seen(shipped_panel("overview", title), self.results(title))
 
     def alerts(self, name=".+"):
         """Return the labels of the alerts whose conditions hold, whether or not they have held long enough to fire."""
@@ -65,14 +77,14 @@ class Observed:
 
 
 @contextmanager
-def prometheus_for(cluster):
-    """Scrape every process that has a metrics port, once a second. The targets are named by their addresses, not as Roost names them."""
+def prometheus_for(cluster, interval="1s"):
+    """Scrape every process that has a metrics port. The targets are named by their addresses, not as Roost names them."""
     targets = {
         job: [f"127.0.0.1:{port}" for name, port in cluster.metrics_ports.items() if name.startswith(kind)] for kind, job in JOBS.items()
     }
     jobs = [{"job_name": job, "static_configs": [{"targets": addresses}]} for job, addresses in targets.items()]
     rules = ["/etc/prometheus/rules/*.rules.yml"]
-    configuration = {"global": {"scrape_interval": "1s", "evaluation_interval": "1s"}, "rule_files": rules, "scrape_configs": jobs}
+    configuration = {"global": {"scrape_interval": interval, "evaluation_interval": interval}, "rule_files": rules, "scrape_configs": jobs}
     (cluster.folder / "prometheus.yml").write_text(json.dumps(configuration))
     observed = Observed(cluster, free_port())
     name = f"roost-dashboards-{observed.port}"

@@ -1,8 +1,8 @@
 """A stand-in for a model server with known times: `paced_server.py PORT START_S FOLDER`.
 
 It reads a prompt for PREFILL_S, and then sends a token every TOKEN_S. Like llama.cpp's, a whole response states its prefill time. Files in
-FOLDER steer it: `hold` keeps requests from starting, `slow` multiplies its time per token, and `waiting` is the length of its own queue,
-which it states as vLLM does.
+FOLDER steer it: `hold` keeps requests from starting, `slow` multiplies its time per token, `start` replaces START_S, and `waiting`
+is the length of its own queue, which it states as vLLM does.
 """
 
 import json
@@ -61,5 +61,5 @@ class Handler(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
-    time.sleep(float(sys.argv[2]))
+    time.sleep(number_in("start", float(sys.argv[2])))
     ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()

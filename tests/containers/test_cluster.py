@@ -296,7 +296,8 @@ def test_alerts_are_about_metrics_that_exist(stack: Stack) -> None:
     names = stack.prometheus("label/__name__/values")
     assert isinstance(names, list)
     assert len(used) >= 5
-    assert used - {name.removesuffix("_bucket") for name in names} == set()
+    only_at_times = {"roost_worker_problem"}  # test_overview.py sees it
+    assert used - {name.removesuffix("_bucket") for name in names} - only_at_times == set()
 
 
 @pytest.mark.parametrize("service", LONG_RUNNING)

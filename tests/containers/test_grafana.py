@@ -96,7 +96,7 @@ def test_every_query_uses_the_selected_datasource(path: Path) -> None:
 
 
 # Only series that add up to a total may be stacked: event rates, and these gauges.
-SUMMABLE = re.compile(r"\(*sum by \([\w, ]+\) \((rate\(roost_\w+_total\{|rate\(roost_gateway_wait_seconds_sum\{|roost_queued_requests\{)")
+SUMMABLE = re.compile(r"\(*sum by \([\w, ]+\) \(+(roost_\w+_total|roost_gateway_wait_seconds_sum|roost_queued_requests)\{")
 
 
 def is_stacked(panel: Panel) -> bool:
@@ -120,7 +120,7 @@ def test_no_panel_shows_nan_on_an_idle_cluster(path: Path) -> None:
         for query in panel["targets"]:
             expression = query["expr"]
             assert ("histogram_quantile" in expression) <= (">= 0" in expression), panel["title"]
-            assert (" / " in expression) <= (" > 0)" in expression), panel["title"]
+            assert (" / " in expression.replace(" / scalar(", "")) <= (" > 0)" in expression), panel["title"]
 
 
 @pytest.mark.parametrize("path", DASHBOARDS, ids=lambda path: path.stem)
@@ -162,6 +162,14 @@ def test_each_panel_of_the_overview_links_to_a_dashboard() -> None:
         if panel["type"] != "row":
             [link] = panel["links"]
             assert re.match(r"/d/([\w-]+)", link["url"])[1] in uids
+
+
+def test_a_panels_id_keeps_its_meaning() -> None:
+    """People embed panels by their ids. The fixture has those of release 0.5.0."""
+    released = json.loads((WORKSPACE / "tests/compat/fixtures/564f949a/panel-ids.json").read_text())
+    for name, titles in released.items():
+        now = {str(panel["id"]): panel["title"] for panel in panels(read(GRAFANA / f"dashboards/{name}.json"))}
+        assert titles.items() <= now.items()
 
 
 def test_the_guide_names_only_panels_that_exist() -> None:

@@ -129,3 +129,9 @@ def test_the_wait_of_a_client_that_gives_up_is_recorded(measured):
         eventually(lambda: measured.total("roost_gateway_tenant_wait_seconds_count") == waits + 1)
     finally:
         measured.may_answer.set()
+
+
+def test_a_model_that_is_added_later_has_its_counters_before_its_first_request(measured):
+    with (measured.cluster.folder / "models.toml").open("a") as file:
+        file.write('[models.late]\nengine = "simulated"\nsource = "published"\nsize = "10MB"\n')
+    eventually(lambda: [each for each in measured.samples("roost_cache_lookups_total") if each.labels["model"] == "late"])

@@ -1,10 +1,16 @@
 # Roost alerts. critical: requests are failing or about to fail. warning: investigate today.
 # Targets are identified by their roost_build_info over the last day, so jobs may have any name.
+# Alerts that one cause raises together are reduced to one by the inhibit rules of ../../alertmanager/alertmanager.yml.
 groups:
   - name: roost-availability
     rules:
+      # The targets that have not answered since Prometheus started, in its first 3 minutes. They may be starting with it.
+      - record: instance:roost_starting:info
+        expr: |
+          group by (instance) (up) and on () time() - process_start_time_seconds{job="prometheus"} < 180
+            unless on (instance) max_over_time(timestamp(roost_build_info)[3m:5s]) > scalar(max(process_start_time_seconds{job="prometheus"}))
       - alert: RoostCoordinatorDown
-        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="coordinator"}[1d])
+        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="coordinator"}[1d]) unless on (instance) instance:roost_starting:info
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -12,7 +18,7 @@ groups:
           description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
           runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostGatewayDown
-        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="gateway"}[1d])
+        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="gateway"}[1d]) unless on (instance) instance:roost_starting:info
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -28,7 +34,10 @@ groups:
           description: Requests are served, but keys, tenants and models cannot be changed, and usage records wait on disk.
           runbook_url: docs/dashboards.md#the-database-fails
       - alert: RoostNoLiveWorkers
-        expr: sum by (instance) (roost_workers{liveness="live"}) == 0
+        # Workers need a while to join a scheduler that has just started.
+        expr: |
+          sum by (instance) (roost_workers{liveness="live"}) == 0
+            unless on (instance) (time() - process_start_time_seconds < 120 or instance:roost_starting:info)
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -45,7 +54,7 @@ groups:
           runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostWorkerUnreachable
         expr: |
-          (up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="worker"}[1d]))
+          (up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="worker"}[1d]) unless on (instance) instance:roost_starting:info)
             * on (instance) group_left (worker) instance:roost_worker:info
         for: 30s
         labels: {severity: warning}
@@ -53,6 +62,29 @@ groups:
           summary: Worker {{ $labels.worker }} cannot be scraped.
           description: Scrapes have failed for 30 s. The process or its network is down.
           runbook_url: docs/operations.md#when-a-process-fails
+      - alert: RoostWorkerRestarting
+        expr: max by (worker) (roost_worker_problem{problem="restarted"}) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: Worker {{ $labels.worker }} has restarted {{ $value }} times in 10 minutes.
+          description: It crashes or is killed, most often for lack of memory. Its models load again each time.
+          runbook_url: docs/dashboards.md#a-worker-or-a-scheduler-is-down
+      - alert: RoostWorkerNotCallable
+        expr: max by (worker) (roost_worker_problem{problem="unreachable"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: No gateway can call the worker {{ $labels.worker }}.
+          description: It reports, but gets no requests. `roost state` has the reason and the remedy.
+          runbook_url: docs/cluster.md#networks
+      - alert: RoostDiskFull
+        expr: (roost_disk_free_bytes < 1e9) * on (instance) group_left (worker) instance:roost_worker:info
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.worker }} has only {{ $value | humanize }}B of free disk space."
+          description: Its downloads fail, and it saves no conversations.
+          runbook_url: docs/storage.md#free-disk-space
       - alert: RoostWorkerDisconnected
         expr: (roost_decider_connected == 0) * on (instance) group_left (worker) instance:roost_worker:info
         for: 15s
@@ -65,11 +97,14 @@ groups:
   - name: roost-requests
     rules:
       - alert: RoostRequestsFailing
-        expr: cluster:roost_errors:ratio_rate1m > 0.01
+        expr: cluster:roost_errors:ratio_rate1m > 0.01 and 300 * cluster:roost_client_errors:rate5m >= 10
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of clients' requests fail."
+          summary: >-
+            {{ $value | humanizePercentage }} of clients' requests fail
+            {{- range query `topk(1, sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed", model!="other"}[5m])) > 0)` -}}
+            , most often for {{ .Labels.model }}{{ end }}.
           description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
           runbook_url: docs/dashboards.md#requests-fail
       - alert: RoostModelFailing
@@ -77,7 +112,8 @@ groups:
         expr: |
           (sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[5m])) >= 5)
             / sum by (model) (increase(roost_gateway_model_requests_total[5m])) > 0.25
-        for: 2m
+            and sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[2m])) > 0
+        for: 4m # longer than one burst of retries stays in the last window
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.model }} fail."
@@ -96,7 +132,7 @@ groups:
           runbook_url: docs/dashboards.md#requests-fail
       - alert: RoostRefusalsHigh
         # Unlike RoostAttemptsFailing, this counts callers' own mistakes. alertmanager.yml sends only one of the two.
-        expr: cluster:roost_refusals:ratio_rate1m > 0.05
+        expr: cluster:roost_refusals:ratio_rate1m > 0.05 and sum(increase(roost_refusals_total[5m])) >= 20
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -138,12 +174,15 @@ groups:
 
   # Error budget burn rates; `cluster:roost_objective:ratio` in recording.rules.yml sets the SLO. At a burn rate of 14.4 the monthly budget
   # lasts 2 days, and at 6 it lasts 5 days. The short window resolves an alert soon after the errors stop.
+  # Each needs 20 failed requests in its long window, and waits until RoostRequestsFailing can silence it.
   - name: roost-objective
     rules:
       - alert: RoostErrorBudgetBurning
         expr: |
           cluster:roost_errors:ratio_rate5m > 14.4 * (1 - scalar(cluster:roost_objective:ratio))
             and cluster:roost_errors:ratio_rate1h > 14.4 * (1 - scalar(cluster:roost_objective:ratio))
+            and 60 * sum_over_time(cluster:roost_client_errors:rate5m[1h:1m]) >= 20
+        for: 3m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 5 minutes, and the 1-hour error rate is too high."
@@ -153,6 +192,8 @@ groups:
         expr: |
           cluster:roost_errors:ratio_rate30m > 6 * (1 - scalar(cluster:roost_objective:ratio))
             and cluster:roost_errors:ratio_rate6h > 6 * (1 - scalar(cluster:roost_objective:ratio))
+            and 60 * sum_over_time(cluster:roost_client_errors:rate5m[6h:1m]) >= 20
+        for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 30 minutes, and the 6-hour error rate is too high."
@@ -162,7 +203,10 @@ groups:
   - name: roost-models
     rules:
       - alert: RoostGpuLost
-        expr: (roost_gpu_lost == 1) * on (instance) group_left (worker) instance:roost_worker:info
+        # A scheduler speaks for a worker that is not scraped.
+        expr: |
+          (roost_gpu_lost == 1) * on (instance) group_left (worker) instance:roost_worker:info
+            or label_replace(max by (worker) (roost_worker_problem{problem="gpu_lost"}) unless on (worker) roost_worker_info, "problem", "see `roost state`", "", "")
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.worker }} has lost a GPU: {{ $labels.problem }}"
@@ -176,17 +220,26 @@ groups:
           description: Its other replicas keep serving. `roost models history` has the error; correct or undo the change.
           runbook_url: docs/operations.md#rollouts
       - alert: RoostModelLoadsFailing
-        # increase() ignores a counter's first sample, so a series younger than the window counts in full.
+        # One failure cannot outlast `for`, and a load that works ends the alert.
         expr: |
-          sum by (instance, model) (
-            increase(roost_model_loads_total{result="failed"}[5m]) > 0
-              or (roost_model_loads_total{result="failed"} unless roost_model_loads_total offset 5m) > 0
+          (
+            sum by (instance, model) (increase(roost_model_loads_total{result="failed"}[5m])) > 0
+              unless on (instance, model) roost_model_state == 3
           ) * on (instance) group_left (worker) instance:roost_worker:info
+        for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.worker }} failed to load {{ $labels.model }}."
           description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost models show` has the cause.
           runbook_url: docs/dashboards.md#requests-fail
+      - alert: RoostLoadOverdue
+        expr: max by (worker, model) (roost_worker_problem{problem="load_overdue"})
+        for: 10m # a first start may compile for minutes
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.model }} takes far longer than usual to load on {{ $labels.worker }}."
+          description: Its server hangs, or waits for memory that an endless request holds. `roost logs` has the server's output.
+          runbook_url: docs/dashboards.md#a-load-is-overdue
       - alert: RoostCacheThrashing
         # One long load is no thrashing, and neither are loads into free memory.
         expr: |
@@ -246,18 +299,14 @@ groups:
           runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - alert: RoostReportsStale
         expr: roost_report_age_seconds > 3
-        for: 10s
+        for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} schedules with reports that are {{ $value | humanizeDuration }} old."
           description: Workers report every second, but a live worker's latest report is more than 3 s old.
           runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - alert: RoostReportsInvalid
-        expr: |
-          sum by (instance) (
-            increase(roost_reports_total{result="invalid"}[5m]) > 0
-              or (roost_reports_total{result="invalid"} unless roost_reports_total offset 5m) > 0
-          )
+        expr: sum by (instance) (increase(roost_reports_total{result="invalid"}[5m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} receives invalid worker reports."

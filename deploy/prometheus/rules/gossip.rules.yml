@@ -3,7 +3,7 @@ groups:
   - name: roost-gossip
     rules:
       - alert: RoostSidecarDown
-        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="gossip"}[1d])
+        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="gossip"}[1d]) unless on (instance) instance:roost_starting:info
         for: 30s
         labels: {severity: warning}
         annotations:

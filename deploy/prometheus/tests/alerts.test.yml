@@ -174,6 +174,7 @@ tests:
       - {series: 'roost_gateway_requests_total{instance="gateway",protocol="openai",result="ok"}', values: 0+12x60}
       - {series: 'roost_gateway_requests_total{instance="gateway",protocol="openai",result="model_load_failed"}', values: 0+1x60}
       - {series: 'roost_gateway_requests_total{instance="gateway",protocol="openai",result="unknown_model"}', values: 0+7x60}
+      - {series: 'roost_gateway_model_requests_total{instance="gateway",model="a",outcome="failed"}', values: 0+1x60}
       - {series: 'roost_requests_total{instance="worker-1",model="a",result="failed"}', values: 0+7x60}
     promql_expr_test:
       - expr: cluster:roost_errors:ratio_rate1m
@@ -192,7 +193,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: 5% of clients' requests fail.
+              summary: 5% of clients' requests fail, most often for a.
               description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
               runbook_url: docs/dashboards.md#requests-fail
 
@@ -312,7 +313,7 @@ tests:
       - {series: 'roost_gateway_model_requests_total{instance="gateway",model="busy",outcome="failed"}', values: 0+1x100}
       - {series: 'roost_gateway_model_requests_total{instance="gateway",model="rare",outcome="failed"}', values: 0+1x100}
     alert_rule_test:
-      - eval_time: 4m
+      - eval_time: 5m
         alertname: RoostModelFailing
         exp_alerts:
           - exp_labels: {severity: warning, model: rare}
@@ -355,18 +356,19 @@ tests:
               runbook_url: docs/operations.md#rollouts
       - {eval_time: 4m30s, alertname: RoostRolloutStopped}
 
-  - name: failed loads name the worker, also at a series' first sample
+  - name: loads that keep failing name the model and the worker, until one works
     interval: 5s
     input_series:
       - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x400}
-      - {series: 'roost_model_loads_total{instance="10.0.0.1",model="new",result="failed"}', values: _x11 1x100}
+      - {series: 'roost_model_loads_total{instance="10.0.0.1",model="new",result="failed"}', values: 0x11 1x50 2x50 3x50 4x50}
+      - {series: 'roost_model_state{instance="10.0.0.1",model="new"}', values: _x170 3x50}
     promql_expr_test:
       - expr: instance:roost_worker:info
         eval_time: 1m
         exp_samples: [{labels: 'instance:roost_worker:info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', value: 1}]
     alert_rule_test:
       - {eval_time: 30s, alertname: RoostModelLoadsFailing}
-      - eval_time: 90s
+      - eval_time: 12m
         alertname: RoostModelLoadsFailing
         exp_alerts:
           - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1, model: new}
@@ -374,7 +376,7 @@ tests:
               summary: worker-1 failed to load new.
               description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost models show` has the cause.
               runbook_url: docs/dashboards.md#requests-fail
-      - {eval_time: 8m, alertname: RoostModelLoadsFailing}
+      - {eval_time: 15m, alertname: RoostModelLoadsFailing}
 
   - name: a worker that keeps loading fires; one with a single long load does not
     interval: 5s
@@ -489,7 +491,7 @@ tests:
               summary: coordinator takes 9.95ms for a decision (p99).
               description: A decision normally takes microseconds. The CPU is saturated, or the cluster is unusually large.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
-      - eval_time: 30s
+      - eval_time: 90s
         alertname: RoostReportsStale
         exp_alerts:
           - exp_labels: {severity: warning, job: roost-coordinator, instance: coordinator}
@@ -536,3 +538,60 @@ tests:
     alert_rule_test:
       - {eval_time: 9m, alertname: RoostEventLoopLag}
       - {eval_time: 9m, alertname: RoostDecisionsSlow}
+
+  - name: the problems that a scheduler reports name their worker, also if that is not scraped
+    interval: 5s
+    input_series:
+      - {series: 'roost_worker_problem{instance="coordinator",worker="a",problem="restarted"}', values: 1x11 3x150}
+      - {series: 'roost_worker_problem{instance="coordinator",worker="b",problem="unreachable"}', values: 1x150}
+      - {series: 'roost_worker_problem{instance="coordinator",worker="c",problem="load_overdue",model="m"}', values: 1x150}
+      - {series: 'roost_worker_problem{instance="coordinator",worker="d",problem="gpu_lost"}', values: 1x150}
+    alert_rule_test:
+      - {eval_time: 30s, alertname: RoostWorkerRestarting}
+      - eval_time: 11m
+        alertname: RoostWorkerRestarting
+        exp_alerts:
+          - exp_labels: {severity: warning, worker: a}
+            exp_annotations:
+              summary: Worker a has restarted 3 times in 10 minutes.
+              description: It crashes or is killed, most often for lack of memory. Its models load again each time.
+              runbook_url: docs/dashboards.md#a-worker-or-a-scheduler-is-down
+      - eval_time: 11m
+        alertname: RoostWorkerNotCallable
+        exp_alerts:
+          - exp_labels: {severity: warning, worker: b}
+            exp_annotations:
+              summary: No gateway can call the worker b.
+              description: It reports, but gets no requests. `roost state` has the reason and the remedy.
+              runbook_url: docs/cluster.md#networks
+      - eval_time: 11m
+        alertname: RoostLoadOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, worker: c, model: m}
+            exp_annotations:
+              summary: m takes far longer than usual to load on c.
+              description: Its server hangs, or waits for memory that an endless request holds. `roost logs` has the server's output.
+              runbook_url: docs/dashboards.md#a-load-is-overdue
+      - eval_time: 11m
+        alertname: RoostGpuLost
+        exp_alerts:
+          - exp_labels: {severity: warning, worker: d, problem: see `roost state`}
+            exp_annotations:
+              summary: "d has lost a GPU: see `roost state`"
+              description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
+              runbook_url: docs/gpus.md#a-lost-gpu
+
+  - name: a disk that stays full
+    interval: 5s
+    input_series:
+      - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x150}
+      - {series: 'roost_disk_free_bytes{instance="10.0.0.1"}', values: 64000000x150}
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: RoostDiskFull
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1}
+            exp_annotations:
+              summary: worker-1 has only 64MB of free disk space.
+              description: Its downloads fail, and it saves no conversations.
+              runbook_url: docs/storage.md#free-disk-space

@@ -9,16 +9,18 @@ import random
 import re
 import time
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
 import pytest
 from browsers import IN_BROWSER, MARKUP, complaints, keep, open_page
 from coordinator_peers import Cluster, catalogue, running_cluster
-from gpu_reports import gpu_worker
+from gpu_reports import GB, gpu_worker
 from prometheus_client import CollectorRegistry
 from tier_reports import tiered_worker
 
+from roost.cluster.memory.pools import Footprint
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.console.pages import console
@@ -165,7 +167,7 @@ async def test_a_token_grants_access_and_the_page_reconnects_to_its_process(tmp_
             page = await opened.enter_async_context(open_page(f"http://127.0.0.1:{port}/console/", is_refused=True))
             await page.get_by_label("Token", exact=True).fill(token)
             await page.get_by_role("button", name="Sign in").press("Enter")
-            await page.get_by_role("rowheader", name="worker-7").wait_for()
+            await page.get_by_role("heading", name="worker-7").wait_for()
             assert await page.locator("#no-requests").get_by_text("operators").is_visible()
         await page.get_by_role("status").get_by_text("reconnecting").wait_for()
         with served(shell, config, port):
@@ -181,10 +183,33 @@ async def test_each_gpu_is_shown_with_its_models_and_only_if_there_is_one(tmp_pa
             shell.handle_event(Reported(gpu_worker("worker-1", 8, device=MARKUP), is_streamed=True, stream=2))
             shell.handle_event(Reported(gpu_worker("worker-2", 1), is_streamed=True, stream=3))
             await page.get_by_role("heading", name="worker-2").wait_for()
-            cards = await page.locator("#gpus li").all_inner_texts()
+            cards = await page.locator("#picture .device").all_inner_texts()
             assert [card.split()[0] for card in cards if "llama-70b" in card] == ["gpu6", "gpu7"]
-            assert len(cards) == 9 + 2
+            assert len(cards) == 9 + 2 + 1
             await keep(page, "console-gpus", tmp_path)
+            assert await complaints(page) == []
+
+
+def crowded_server() -> WorkerState:
+    """Build the report of 30 models on 8 cards, from 1 GB to most of a card."""
+    sizes = [60, 50, 40, 30, 20, 18, 16, 16, *[9] * 8, *[4] * 6, *[1] * 8]
+    models = {}
+    for at, size in enumerate(sizes):
+        name, phase = f"publisher/family-{at}-{size}b-instruct", ModelPhase.LOADING if at % 11 == 5 else ModelPhase.READY
+        models[name] = ModelStatus(name, phase, size * GB, at % 3, footprint=Footprint(1, size * GB, 0, (at % 8,)))
+    return replace(gpu_worker("server", 8), models=models)
+
+
+@pytest.mark.parametrize("width", [1280, 390])
+async def test_each_of_30_models_on_8_cards_has_a_whole_label(width: int, tmp_path: Path) -> None:
+    shell = decider()
+    shell.handle_event(Reported(crowded_server(), is_streamed=True, stream=1))
+    with served(shell, AccessConfig()) as port:
+        async with open_page(f"http://127.0.0.1:{port}/console/", {"viewport": {"width": width, "height": 900}}) as page:
+            await keep(page, "console-crowded", tmp_path)
+            is_whole = "all => all.map(each => each.offsetWidth <= each.parentElement.clientWidth)"
+            assert await page.locator("#picture .name").evaluate_all(is_whole) == [True] * 30
+            assert await page.evaluate("document.documentElement.scrollWidth") <= width
             assert await complaints(page) == []
 
 
@@ -195,7 +220,7 @@ async def test_storage_tiers_are_shown_only_if_a_worker_uses_them(tmp_path: Path
         async with open_page(f"http://127.0.0.1:{port}/console/") as page:
             assert await page.locator("#with-tiers").is_hidden()
             shell.handle_event(Reported(tiered_worker("worker-1"), is_streamed=True, stream=2))
-            await page.get_by_role("heading", name="worker-1").wait_for()
+            await page.locator("#tiers").get_by_role("heading", name="worker-1").wait_for()
             fetching, asleep, adapters, disk = await page.locator("#tiers li").all_inner_texts()
             assert ("25 %" in fetching, "gemma-4b" in asleep, "sql" in adapters, "smollm2" in disk) == (True,) * 4
             await keep(page, "console-tiers", tmp_path)
@@ -219,7 +244,7 @@ async def test_a_thousand_workers_fit_a_screen_and_each_can_be_reached(tmp_path:
             await page.get_by_role("row").filter(has=group).get_by_text("38 live").wait_for()
             assert await group.evaluate("it => it === document.activeElement"), "what is drawn anew takes no focus away"
             await page.keyboard.press("Enter")
-            await page.get_by_role("rowheader", name="worker-17", exact=True).wait_for()
+            await page.get_by_role("heading", name="worker-17", exact=True).wait_for()
             await keep(page, "console-part", tmp_path)
 
 
@@ -245,7 +270,7 @@ async def test_similar_model_names_keep_what_differs_and_request_ids_stay_on_one
         await page.get_by_role("button", name="b", exact=True).wait_for()
         await page.get_by_role("button", name="Pause").click()
         await keep(page, "console-names", tmp_path)
-        labels = [await page.locator(f'#map th[title="{model}"]').inner_text() for model in SIMILAR]
+        labels = [await page.locator(f'#picture [title^="{model}:"] .name').inner_text() for model in SIMILAR]
         for label, parts in zip(labels, [("8B", "Q4_K_M"), ("8B", "Q8_0"), ("70B",), ("03",), ("04",)], strict=True):
             assert all(part in label for part in parts), label
             assert len(label) < 25
@@ -267,10 +292,10 @@ async def test_different_model_names_never_share_a_label() -> None:
 
 async def test_the_placement_comes_before_the_playground_and_figures_name_their_source() -> None:
     async with running_cluster() as cluster, open_page(console_of(cluster)) as page, cluster.worker("worker-1", ready=["sim-a"]):
-        await page.locator("#map tbody tr").first.wait_for()
-        assert await page.locator("#map, #playground").evaluate_all("all => all.map(each => each.id)") == ["map", "playground"]
+        await page.locator("#picture article").first.wait_for()
+        assert await page.locator("#picture, #playground").evaluate_all("all => all.map(each => each.id)") == ["picture", "playground"]
         assert "scheduler" in await page.locator("#requests-scope").inner_text()
-        assert "scheduler" in await page.locator("#totals div", has_text="Waiting for a worker").inner_text()
+        assert "scheduler" in await page.locator("#totals div", has_text="Queued requests").inner_text()
 
 
 async def test_a_coordinator_shows_its_rejections_and_no_time_to_first_token() -> None:

@@ -209,7 +209,7 @@ async def test_a_request_that_falls_back_to_grpc_is_counted_once(cluster, runnin
     assert "roost_gateway_running 0.0" in metrics
 
 
-async def test_the_error_rate_covers_every_protocol_and_requests_that_the_gateway_rejects(cluster):
+async def test_the_console_counts_requests_and_failures_as_the_dashboards_do(cluster):
     worker = await cluster.add_worker("a", WorkerScript(), WorkerScript(), WorkerScript(never_responds=True))
     async with (
         asyncio.timeout(HANG_TIMEOUT_S),
@@ -226,6 +226,6 @@ async def test_the_error_rate_covers_every_protocol_and_requests_that_the_gatewa
         await worker.cancelled.wait()
         async with http.stream("GET", "events") as stream, contextlib.aclosing(events_of(stream)) as frames:
             traffic = (await anext(frames))["totals"]["traffic"]
-    assert dict(traffic["errors"]) == {"unknown_model": 1, "invalid_field": 1, "no_capacity": 1}
-    assert (traffic["finished"], traffic["first_tokens"]) == (5, 2)
+    assert dict(traffic["errors"]) == {"no_capacity": 1}
+    assert (traffic["finished"], traffic["first_tokens"]) == (6, 2)
     assert 0 < traffic["ttft_p50_s"] <= traffic["ttft_p95_s"]

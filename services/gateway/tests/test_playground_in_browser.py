@@ -48,7 +48,7 @@ async def test_markup_in_prompt_response_model_name_and_request_id_stays_text(cl
         assert worker.requests[0].messages[0].content == MARKUP
         api = f"http://127.0.0.1:{running.http_port}/v1/completions"
         await http.post(api, json={"model": "lama-7b", "prompt": "x"}, headers={"x-request-id": MARKUP})
-        await tile(page, "Error rate").get_by_text("1 of 2").wait_for()
+        await tile(page, "Failed requests").get_by_text("0 of 2").wait_for()
         await keep(page, "playground-markup", tmp_path)
         assert await complaints(page) == []
         await page.get_by_role("button", name=MARKUP).wait_for()
@@ -130,8 +130,8 @@ async def test_the_console_that_roost_up_prints_leads_to_a_working_playground(tm
                 await tile(page, "Action").get_by_text(action).wait_for()
                 await page.locator("#progress").get_by_text("Done").wait_for()
             assert await page.locator(".response").last.inner_text()
-            await tile(page, "Error rate").get_by_text("0 of 2").wait_for()
-            await tile(page, "Time to first token").get_by_text("median of 2").wait_for()
+            await tile(page, "Failed requests").get_by_text("0 of 2").wait_for()
+            await tile(page, "Time to first token").get_by_text("mean of 2").wait_for()
             await page.locator("#run-id button").click()
             await page.get_by_role("dialog").get_by_role("rowheader", name="worker-").first.wait_for()
     finally:

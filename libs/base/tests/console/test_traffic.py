@@ -31,3 +31,11 @@ def test_requests_leave_the_window_even_if_no_others_arrive():
     window.record_result("ok", 130.0)
     assert window.summary(99.9 + WINDOW_S)[1:4] == (2, (("no_workers", 1),), 1)
     assert window.summary(100.3 + WINDOW_S)[1:4] == (1, (), 0)
+
+
+def test_the_means_leave_out_responses_without_a_time():
+    window = TrafficWindow()
+    for at, (ttft_s, token_s) in enumerate([(1.0, 0.1), (2.0, 0.0), (6.0, 0.3)]):
+        window.record_ttft(ttft_s, at)
+        window.record_tokens(100, 40, token_s, at)
+    assert window.summary(3.0)[6:] == pytest.approx((3.0, 0.2, 300, 120))

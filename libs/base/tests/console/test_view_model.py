@@ -103,9 +103,7 @@ def test_a_group_of_workers_shows_the_total_of_its_living_gpus() -> None:
     group, single = rows(
         build_frame(snapshot(*(ConsoleWorker(gpu_worker(f"w{at}", 8), liveness, 0.5) for at, liveness in enumerate(livenesses))))
     )
-    [total] = group["pools"]
-    assert (total["used"], total["other"], total["utilization"]) == (39 * 158 * GB, 39 * 30 * GB, 0.1)
-    assert [pool["name"] for pool in single["pools"]] == [*(f"gpu{at}" for at in range(8)), "host"]
+    assert (group["gpus"]["count"], group["gpus"]["used"], single["gpus"]["count"]) == (39 * 8, 39 * 158 * GB, 8)
 
 
 def test_a_group_of_workers_counts_its_stored_models_and_a_single_worker_names_them() -> None:

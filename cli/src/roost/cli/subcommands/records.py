@@ -20,7 +20,7 @@ from roost.client.records import LOADS, csv_text, fields_of
 from roost.cluster import errors
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
-from roost.service.records.queries import NOT_FAILED
+from roost.service.records.queries import GAVE_UP, NOT_FAILED
 from roost.service.times import past_time
 from roost.v1.admin_pb2 import RunningRequest
 from roost.v1.records_pb2 import ModelEvent, RecordedRequest, RecordFilter, UsageTotal
@@ -216,7 +216,7 @@ def cancel(
 def _outcomes() -> list[str]:
     """Return the outcomes that Roost itself records. A model server's error can add others."""
     reasons = {kind.reason.lower() for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.RoostError)}
-    reasons |= {"model_server_error", "timed_out"}
+    reasons |= {"model_server_error", "timed_out", GAVE_UP}
     reasons -= {*NOT_FAILED, errors.ContextExceeded.reason.lower()}  # that is recorded as invalid_field
     return [*NOT_FAILED, "failed", *sorted(reasons)]
 

@@ -28,7 +28,7 @@ from roost.console.playground import (
 )
 from roost.console.snapshot_cache import SnapshotCache
 from roost.console.snapshots import ConsoleSource
-from roost.console.view_model import Scope
+from roost.console.view_model import Json, Scope
 from roost.service.auth import callers
 from roost.service.auth.audit import Audit
 from roost.service.auth.callers import Caller
@@ -236,21 +236,28 @@ class Console:
 
 
 @contextmanager
-def console(
+def console(  # noqa: PLR0913 - what each kind of process adds
     source: ConsoleSource,
     config: AccessConfig,
     *,
     playground: PlaygroundBackend | None = None,
     gateway_console: str = "",
+    grafana: str = "",
     admin: Respond | None = None,
     is_one_machine: bool = False,
 ) -> Iterator[WSGIApplication]:
     """Yield the console application for `source`. Enter it in the event loop. Raises CannotStart.
 
     A gateway passes its `playground` and `admin` routes. Other processes may pass the URL of a gateway's console, to link to it.
+    `grafana` is the URL of another link.
     With `is_one_machine`, the pages open on the models, and leave out workers and routing.
     """
-    snapshots = SnapshotCache(source, {"has_playground": playground is not None, "gateway_console": gateway_console})
+    constants: dict[str, Json] = {
+        "has_playground": playground is not None,
+        "gateway_console": gateway_console,
+        "grafana": grafana,
+    }
+    snapshots = SnapshotCache(source, constants)
     playground_relay = None if playground is None else PlaygroundRelay(playground)
     admin_relay = None if admin is None else AdminRelay(admin)
     try:

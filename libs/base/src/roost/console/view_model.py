@@ -1,6 +1,7 @@
-"""Turn a cluster snapshot into the web console's grid, with workers as rows and models as columns. No IO.
+"""Turn a cluster snapshot into a frame of the web console. No IO.
 
-With more than MAX_ROWS workers, each row is an expandable group of workers. This bounds the size of each update sent to the browser.
+Up to MAX_ROWS workers are a picture of their machines. More are a grid, with expandable groups of workers as rows and models as columns.
+This bounds the size of each update sent to the browser.
 """
 
 from __future__ import annotations
@@ -11,19 +12,17 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
-from roost.cluster.memory.pool_use import pool_uses
-from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.replica_names import label_of, model_of
 from roost.cluster.models.tier_use import TIER_LABELS, fetched_share
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.worker_state import Liveness
+from roost.console.machines import machines_of, status_label
 from roost.console.snapshots import ConsoleSnapshot, ConsoleWorker
 
 MAX_ROWS: Final = 40  # fits a large screen
 MAX_MODELS: Final = 24  # further models are only counted
-MAX_POOL_MODELS: Final = 4  # per GPU, the largest; further models are only counted
 MAX_TIER_MODELS: Final = 4  # per storage tier of a worker, the largest; further models are only counted
 PAUSE_EVERY: Final = 50  # workers processed between calls to `pause`
 
@@ -94,6 +93,7 @@ def build_frame(
         "models": columns,
         "more_models": max(0, len(models) - MAX_MODELS),
         "rows": [_row(row, [cells.get(model) for model in columns]) for row, cells in rows],
+        "machines": cast("Json", machines_of(row[0] for row, _ in rows) if size == 1 else []),
     }
 
 
@@ -146,14 +146,14 @@ def _row(workers: Sequence[ConsoleWorker], cells: Iterable[_Cell | None]) -> Jso
         "first": workers[0].state.node_id,
         "last": workers[-1].state.node_id,
         "workers": len(workers),
-        "lives": dict(Counter(map(_status_label, workers))),
+        "lives": dict(Counter(map(status_label, workers))),
         "age_s": round(max((worker.age_s for worker in workers if worker.liveness is not Liveness.DEAD), default=workers[0].age_s), 1),
         "busy": sum(worker.state.busy_slots for worker in workers),
         "slots": sum(worker.state.slots for worker in workers),
         "queued": sum(worker.state.queue_depth for worker in workers),
         "used": round(max(_memory_utilization(worker) for worker in workers), 3),
         "cells": [0 if cell is None else cell.json() for cell in cells],
-        "pools": _pools(workers),
+        "gpus": _gpus(workers),
         "tiers": _tiers(workers),
     }
 
@@ -188,45 +188,10 @@ def _progress(model: StoredModel) -> float:
     return -1 if share is None else round(share, 2)
 
 
-def _pools(workers: Sequence[ConsoleWorker]) -> Json:
-    """Describe memory use for the console: each GPU and the host RAM of one worker, or the GPU total of several. Skips dead workers."""
-    states = [worker.state for worker in workers if worker.state.pools and worker.liveness is not Liveness.DEAD]
-    if not states:
-        return ()
-    if len(workers) > 1:
-        return [_pool(_total([pool for state in states for pool in state.pools[1:]]), ())]
-    host, *gpus = pool_uses(states[0])
-    return [_pool(use.pool, [(status.name, size_bytes) for status, size_bytes in use.models]) for use in (*gpus, host)]
-
-
-def _total(gpus: Sequence[MemoryPool]) -> MemoryPool:
-    measured = [pool.utilization for pool in gpus if pool.utilization is not None]
-    return MemoryPool(
-        "1 GPU" if len(gpus) == 1 else f"{len(gpus)} GPUs",
-        sum(pool.capacity_bytes for pool in gpus),
-        sum(pool.used_bytes for pool in gpus),
-        sum(pool.total_bytes for pool in gpus),
-        sum(pool.other_bytes for pool in gpus),
-        sum(measured) / len(measured) if measured else None,
-    )
-
-
-def _pool(pool: MemoryPool, models: Sequence[tuple[str, int]]) -> Json:
-    """Describe the memory of one GPU or of the host for the console. Sizes are bytes; `utilization` is -1 if not measured."""
-    return {
-        "name": pool.name,
-        "device": pool.device,
-        "used": pool.used_bytes,
-        "capacity": pool.capacity_bytes,
-        "other": pool.other_bytes,
-        "utilization": -1 if pool.utilization is None else round(pool.utilization, 2),
-        "models": sorted(models, key=lambda model: -model[1])[:MAX_POOL_MODELS],
-        "more_models": max(0, len(models) - MAX_POOL_MODELS),
-    }
-
-
-def _status_label(worker: ConsoleWorker) -> str:
-    return "draining" if worker.state.is_draining and worker.liveness is Liveness.LIVE else worker.liveness.value
+def _gpus(workers: Sequence[ConsoleWorker]) -> Json:
+    """Sum the memory of the GPUs of those workers that are not dead."""
+    gpus = [pool for worker in workers if worker.liveness is not Liveness.DEAD for pool in worker.state.pools[1:]]
+    return {"count": len(gpus), "used": sum(pool.used_bytes for pool in gpus), "capacity": sum(pool.capacity_bytes for pool in gpus)}
 
 
 def _memory_utilization(worker: ConsoleWorker) -> float:
@@ -236,7 +201,7 @@ def _memory_utilization(worker: ConsoleWorker) -> float:
 def _totals(snapshot: ConsoleSnapshot) -> Json:
     live = [worker.state for worker in snapshot.workers if worker.liveness is Liveness.LIVE]
     return {
-        "lives": dict(Counter(map(_status_label, snapshot.workers))),
+        "lives": dict(Counter(map(status_label, snapshot.workers))),
         "busy": sum(state.busy_slots for state in live),
         "slots": sum(state.slots for state in live),
         "queued": sum(state.queue_depth for state in live),

@@ -13,6 +13,7 @@ from roost.cluster.worker_state import Liveness
 from roost.placement.autoscaling import WorkersWanted
 from roost.placement.decider import Decider
 from roost.scheduler.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
+from roost.scheduler.problem_metrics import ProblemMetrics
 from roost.service.telemetry.collectors import FastCounter, SnapshotGauge
 
 REGRET_BUCKETS_S: Final = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)  # the range of request wait times
@@ -57,6 +58,7 @@ class CoordinatorMetrics(DecisionMetrics):
         )
         self._compared = {result: compared.labels(result) for result in ("priced", "unusable", "unanswered")}
         self._gpus = ClusterGpuMetrics(registry)
+        self._problems = ProblemMetrics(registry)
         self.commands = CommandMetrics(registry)
         self.database_failing = Gauge(
             "roost_database_failing", "1 while the coordinator cannot read or write its database, else 0.", registry=registry
@@ -100,6 +102,7 @@ class CoordinatorMetrics(DecisionMetrics):
         self._report_age.set(max((entry.age_s(now) for entry in live), default=0.0))
         self._reservations.set(decider.placer.reservations)
         self._gpus.measure(live)
+        self._problems.measure(decider.view.entries, now)
         self._view_version.set(decider.view.version)
         self._workers_wanted.set(self._wanted.update(decider.placer.plan_context, now))
         self._pool_workers_wanted.set({(name,): count for name, count in self._wanted.by_pool.items()})

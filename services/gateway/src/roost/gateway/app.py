@@ -177,7 +177,14 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
         pages = stack.enter_context(
-            console(console_source, console_access, playground=playground, admin=admin.respond, is_one_machine=is_one_machine)
+            console(
+                console_source,
+                console_access,
+                playground=playground,
+                admin=admin.respond,
+                is_one_machine=is_one_machine,
+                grafana=_grafana_url(),
+            )
         )
         endpoint = settings.metrics_endpoint._replace(access=console_access)
         exposition = stack.enter_context(serve_metrics(registry, endpoint, console=pages, others=other_metrics))
@@ -240,3 +247,9 @@ def _services(client: RoostClient, generations: Generations, backend: Backend, s
             lambda server: endpoint_picking_pb2_grpc.add_ExternalProcessorServicer_to_server(picker, server),
         ),
     )
+
+
+def _grafana_url() -> str:
+    """Return where Compose publishes Grafana, or "" outside Compose."""
+    port = os.environ.get("ROOST_GRAFANA_PORT", "")
+    return f"http://127.0.0.1:{port}/" if port.isdecimal() else ""

@@ -29,7 +29,7 @@ class GatewayConsoleSource:
         read = await self._client.unread_state()
         wall_offset_s = time.time() - self._clock()
         recent_requests = [_to_latest_request(served, wall_offset_s) for served in reversed(self._generations.reporter.latest)]
-        waiting = sum(not served.worker_id for served in self._generations.admission.running)
+        waiting = sum(not (served.worker_id or served.is_background) for served in self._generations.admission.running)
         traffic = self._generations.reporter.traffic.summary(self._clock())
         return lambda: _build_snapshot(read(), recent_requests, waiting, traffic)
 

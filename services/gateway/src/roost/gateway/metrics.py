@@ -12,8 +12,8 @@ from roost.service.telemetry.collectors import FastCounter, FastHistogram, Snaps
 from roost.service.telemetry.labels import OTHER, BoundedLabels, cache_children
 from roost.service.telemetry.queued import QueuedGauge
 
-_TTFT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
-_LATENCY_BUCKETS_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
+_TTFT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0, 120.0, 300.0, 600.0)
+_LATENCY_BUCKETS_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0)
 _WAIT_BUCKETS_S: Final = (0.1, 1.0, 10.0, 60.0, 300.0)
 _PROTOCOLS: Final = ("anthropic", "grpc", "ollama", "open-inference", "openai")
 _PHASES: Final = ("queue", "load", "prefill")
@@ -31,6 +31,7 @@ _USUAL_FAILURES: Final = (
     "cluster_unreachable",
     "deadline_impossible",
     "engine_failed",
+    "gave_up",
     "generation_interrupted",
     "internal",
     "model_load_failed",
@@ -47,12 +48,17 @@ Exemplar: TypeAlias = dict[str, str] | None
 """The `trace_id` of a sampled request, which links a latency sample to its trace."""
 
 
+def is_failure(result: str) -> bool:
+    """Return whether a request's result counts against the cluster."""
+    return result not in _OUTCOMES
+
+
 class GatewayMetrics:
     """Request counts, token counts, latency and TTFT of the gateway."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._running = Gauge("roost_gateway_running", "Generation requests in progress.", registry=registry)
-        text = "Finished requests, each once, by result: ok, cancelled (the client disconnected), or the error reason."
+        text = "Finished requests, each once, by result: ok, cancelled, gave_up (the client left after 10 s with nothing), or the error."
         self._requests = FastCounter("roost_gateway_requests", text, ["protocol", "result"], registry)
         self._tenants = BoundedLabels()
         text = "Finished requests, by tenant and result. Requests without a tenant count as others."
@@ -90,6 +96,8 @@ class GatewayMetrics:
             registry=registry,
             buckets=_TTFT_BUCKETS_S,
         )
+        text = "Waits of the requests that gave up or timed out before their first token."
+        self._vain_waits = FastHistogram("roost_gateway_unanswered_seconds", text, registry, bounds=()).series()
         self._tokens = Counter("roost_gateway_tokens", "Tokens sent to clients.", ["protocol"], registry=registry)
         self._resumes = Counter(
             "roost_gateway_resumes", "Times that a generation resumed transparently on another worker.", registry=registry
@@ -125,6 +133,9 @@ class GatewayMetrics:
 
     def record_ttft(self, protocol: str, seconds: float, exemplar: Exemplar = None) -> None:
         self._first_token.labels(protocol).observe(seconds, exemplar)
+
+    def record_unanswered(self, seconds: float) -> None:
+        self._vain_waits.observe(seconds)
 
     def record_latency(self, protocol: str, seconds: float, exemplar: Exemplar = None) -> None:
         self._seconds.labels(protocol).observe(seconds, exemplar)

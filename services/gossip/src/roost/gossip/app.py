@@ -269,6 +269,7 @@ class _SidecarRuntime:
         while True:
             self._core.metrics.measure(self._read_gauges())
             self._core.metrics.gpus.measure(self._core.events.shell.decider.view.entries.values())
+            self._core.metrics.problems.measure(self._core.events.shell.decider.view.entries, self._core.events.shell.now)
             self._core.metrics.update_queued(self._core.events.shell.decider.dispatcher.tickets(), self._bypass.tenant_of)
             self._core.metrics.update_prewarms(self._core.events.shell.placer.forecaster.prewarmed)
             await asyncio.sleep(GAUGES_EVERY_S)

@@ -14,6 +14,7 @@ from roost.cluster.worker_state import Liveness
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.wire import REJECTIONS
 from roost.scheduler.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
+from roost.scheduler.problem_metrics import ProblemMetrics
 
 # Map the node's and driver's counters to metrics. All other counters are exported as roost_gossip_events_total.
 _DATAGRAMS: Final = {"in": "datagrams_in", "out": "datagrams_out"}
@@ -54,6 +55,7 @@ class GossipMetrics(DecisionMetrics):
         super().__init__(registry, policy)
         self.commands = CommandMetrics(registry)
         self.gpus = ClusterGpuMetrics(registry)
+        self.problems = ProblemMetrics(registry)
 
         def gauge(name: str, text: str, *labels: str) -> Gauge:
             return Gauge(f"roost_{name}", text, labels, registry=registry)

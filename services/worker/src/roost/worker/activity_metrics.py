@@ -13,7 +13,8 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter
 
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.memory.pools import HOST
+from roost.cluster.models.replica_names import model_of, number_of
 from roost.cluster.worker_state import WorkerState
 from roost.service.telemetry.collectors import SnapshotGauge
 from roost.service.telemetry.labels import BoundedLabels
@@ -24,6 +25,7 @@ from roost.worker.core.worker_core import WorkerCore
 from roost.worker.engines.interface import ServerLoad
 
 _STATES: Final = {Stage.ASLEEP: 1, Stage.LOADING: 2, Stage.READY: 3}
+_OVERDUE: Final = 4
 _CPU_NAME: Final = re.compile(r"^model name\s*:\s*(.+)$", re.MULTILINE)
 
 
@@ -41,6 +43,8 @@ class ActivityMetrics:
         )
         self._states = gauge("model_state", "1 while a model sleeps on this worker, 2 while it loads, and 3 while it is ready.", "model")
         self._replicas = gauge("model_replicas", "Ready replicas of a model on this worker.", "model")
+        text = "As roost_model_state, for each replica on each of its GPUs or on the host. 4 while its load is overdue."
+        self._replica_states = gauge("replica_state", text, "pool", "model", "replica")
         self._fill = gauge(
             "kv_cache_fill_ratio", "Share of a model's KV cache that running requests take, on llama.cpp, vLLM and SGLang.", "model"
         )
@@ -54,6 +58,7 @@ class ActivityMetrics:
         holds = [(name, each.tasks.announced + each.tasks.inferred) for name, each in state.models.items() if each.tasks is not None]
         self._states.set(self._by_model(stages))
         self._replicas.set(self._by_model((name, len(core.cache.serving(name))) for name in state.models))
+        self._replica_states.set(dict(self._placements(core, state, now)))
         self._holds.set(self._by_model(holds))
         self._fill.set(self._by_model((name, load.cache_fill) for name, load in servers.items()))
         self._info.set({(state.node_id, _hardware_of(state)): 1})
@@ -61,6 +66,15 @@ class ActivityMetrics:
         if self._loading_since is not None:
             self._loading_s.inc(now - self._loading_since)
         self._loading_since = now if any(each.stage is Stage.LOADING for each in core.cache.resident) else None
+
+    def _placements(self, core: WorkerCore, state: WorkerState, now: float) -> Iterator[tuple[tuple[str, ...], float]]:
+        gpus = state.pools[1:]
+        for each in core.cache.resident:
+            if each.stage not in _STATES:
+                continue
+            is_overdue = each.stage is Stage.LOADING and core.expected.remaining_start(each, now).is_overdue
+            for pool in [gpus[card].name for card in each.cards if card < len(gpus)] or [HOST]:
+                yield (pool, self._models.label_for(each.model), str(number_of(each.name))), _OVERDUE if is_overdue else _STATES[each.stage]
 
     def _by_model(self, values: Iterable[tuple[str, float]]) -> dict[tuple[str, ...], float]:
         """Key values by their label. Of the models and replicas that share one, the highest counts."""

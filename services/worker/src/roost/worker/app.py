@@ -60,6 +60,7 @@ from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.discovery import FoundGpus, find_gpus
 from roost.worker.gpu.monitor import GpuMonitor
 from roost.worker.hosting.ram_ledger import RamLedger
+from roost.worker.machine_metrics import MachineMetrics
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_files.download.hub_names import HubNames
 from roost.worker.recipes.entry_changes import ChangeStage
@@ -149,6 +150,7 @@ async def _worker(
 ) -> AsyncIterator[RunningWorker]:
     service_metrics = ServiceMetrics("worker", CollectorRegistry())
     metrics = WorkerMetrics(service_metrics.registry)
+    service_metrics.registry.register(MachineMetrics(settings.models_dir.expanduser(), monitor))
     records = RecordSender(
         settings.coordinators, settings.coordinator_tls, cluster.folder, service_metrics.registry, lambda: cluster.follower.last
     )
@@ -383,13 +385,13 @@ async def _unload_idle(runtime: Runtime, store: ConversationStore) -> None:
 async def _update_gauges(reporter: Reporter, runtime: Runtime, store: ConversationStore, metrics: WorkerMetrics) -> None:
     """Update the gauges from the worker's state after each change, and less often while the changes never stop."""
     gap_s = MIN_GAP_S
-    changed, catalogue = asyncio.Event(), None
+    changed, catalogue_version = asyncio.Event(), -1
     runtime.subscribe(changed.set)
     while True:
         changed.clear()
-        if catalogue is not runtime.core.catalogue:
-            catalogue = runtime.core.catalogue
-            metrics.init_series([spec.name for spec in catalogue])
+        if catalogue_version != runtime.core.catalogue_version:
+            catalogue_version = runtime.core.catalogue_version
+            metrics.init_series([spec.name for spec in runtime.core.catalogue])
         state = reporter.state()
         metrics.update_gauges(state)
         loads = {each.replica: ServerLoad(fill) for each in store.servers if (fill := each.cache_fill()) is not None}

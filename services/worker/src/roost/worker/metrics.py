@@ -22,7 +22,7 @@ from roost.worker.requests.generation import CompletedEvent
 LOOKUP_RESULTS = {CacheResult.HIT: "hit", CacheResult.COLD_START: "miss", CacheResult.JOIN: "join"}
 
 # From a cache hit on an idle worker (milliseconds) to a long completion or a load from a slow disk (minutes).
-LATENCY_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
+LATENCY_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 PER_TOKEN_BUCKETS = (0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)  # from a small model on a GPU to a large one on a CPU
 LENGTH_BUCKETS = (16, 64, 256, 1024, 4096, 16384, 65536)  # tokens
 
@@ -102,7 +102,9 @@ class WorkerMetrics:
             return Histogram(f"roost_{name}", text, labels, registry=registry, buckets=buckets)
 
         self._lookups = counter("cache_lookups_total", "Model cache lookups, by result.", "model", "result")
-        self._loads = counter("model_loads_total", "Finished model loads, by result.", "model", "result")
+        self._loads = counter(
+            "model_loads_total", "Finished model loads, by result. A failed download is a failed load.", "model", "result"
+        )
         self._load_seconds = histogram("model_load_seconds", "Time to load a model.", "model")
         self._evictions = counter("evictions_total", "Models evicted to free memory.", "model")
         self._unloads = counter("model_unloads_total", "Models that were unloaded or put to sleep, by reason.", "model", "reason")

@@ -3,7 +3,8 @@
 import { CallError, call, eventBatches, problemOf } from "./api.js";
 import { $ } from "./dom.js";
 import { drawPages, setViewer } from "./pages.js";
-import { drawGpus, drawMap, drawTiers } from "./placement.js";
+import { drawPicture } from "./picture.js";
+import { drawMap, drawTiers } from "./placement.js";
 import { drawPlayground } from "./playground.js";
 import { drawEvents, drawRequests } from "./requests.js";
 import { site, useOneMachine } from "./site.js";
@@ -26,11 +27,13 @@ function draw(frame) {
   if (!page.isSigningIn) $("sign-in").hidden = true;
   $("shown").hidden = false;
   if (!site.isOneMachine) {
-    $("about").textContent = `${frame.who} · ${frame.plane} mode · policy ${frame.policy}`;
+    $("about").textContent = `${frame.who} · scheduled by ${frame.plane === "gossip" ? "gossip" : "the coordinator"} · policy ${frame.policy}`;
     document.title = `Roost: ${frame.who}`;
   }
+  $("to-grafana").hidden = !frame.grafana;
+  if (frame.grafana) $("to-grafana").href = frame.grafana;
   drawMap(frame, page.scope, show);
-  for (const part of [drawPages, drawTotals, drawPlayground, drawGpus, drawTiers, drawRequests, drawEvents]) part(frame);
+  for (const part of [drawPages, drawPicture, drawTotals, drawPlayground, drawTiers, drawRequests, drawEvents]) part(frame);
   return undefined;
 }
 

@@ -5,7 +5,7 @@ export const clock = (at) => new Date(at * 1000).toLocaleTimeString([], { hour12
 export const share = (part, whole) => (whole > 0 ? `${Math.round((100 * part) / whole)} %` : "–");
 export const size = (bytes) => (bytes >= 1e12 ? `${(bytes / 1e12).toFixed(1)} TB` : bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : bytes && bytes < 1e6 ? `${Math.ceil(bytes / 1e3)} kB` : `${Math.round(bytes / 1e6)} MB`);
 export const statusCounts = (counts) => Object.entries(counts).map(([status, count]) => `${count} ${status}`).join(", ");
-export const isHealthy = (counts) => !counts.suspect && !counts.dead;
+export const isHealthy = (counts) => !counts.suspect && !counts.unreachable && !counts.dead;
 export const count = (number) => number.toLocaleString("en");
 export const duration = (value) => (value >= 7200 ? `${(value / 3600).toFixed(1)} h` : value >= 120 ? `${(value / 60).toFixed(1)} min` : seconds(value));
 export const words = (code) => code.replaceAll("_", " ");

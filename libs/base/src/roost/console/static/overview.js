@@ -1,23 +1,21 @@
-// The first page of `roost serve`: the user's models, loaded ones first, and what holds the memory.
+// The first page of `roost serve`: the user's models, loaded ones first.
 
-import { $, patch } from "./dom.js";
+import { $ } from "./dom.js";
 import { count } from "./format.js";
 import { admin, drawTable, latest, report } from "./manage.js";
 import { isInUse, loadedFirst, modelActions, modelLink, ownModels, replicaLines, sizeOf } from "./model-parts.js";
-import { poolBar } from "./workers.js";
 
 const ROWS = 5; // more if more are loaded; the playground must stay near
 
 export const drawOverview = latest(
-  () => Promise.all(["models", "replicas", "workers"].map((path) => admin("GET", path))),
-  ([{ models }, state, { workers }]) => {
+  () => Promise.all(["models", "replicas"].map((path) => admin("GET", path))),
+  ([{ models }, state]) => {
     const loaded = models.filter(({ name }) => isInUse(name, state));
     const others = ownModels(models).filter(({ name }) => !isInUse(name, state));
     const all = loadedFirst([...loaded, ...others], state);
     const shown = all.slice(0, Math.max(ROWS, loaded.length));
     drawTable("overview-table", shown, (entry) => cells(entry, state), { keyOf: ({ name }) => name });
     $("all-models").textContent = all.length > shown.length ? `All ${count(all.length)} models` : "Add a model";
-    patch($("overview-memory"), workers.flatMap(({ pools }) => pools.map(poolBar)));
   },
 );
 

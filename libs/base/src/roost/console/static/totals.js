@@ -1,10 +1,10 @@
 // Renders the cluster's totals: request rate, model cache hit rate, errors, time to first token, and load.
 
 import { $, make, syncChildren, tile } from "./dom.js";
-import { failureShare, isHealthy, statusCounts, seconds, share, words } from "./format.js";
+import { count, failureShare, isHealthy, statusCounts, seconds, share, words } from "./format.js";
 
 const WINDOW = 120; // frames shown in the sparkline
-const RECENT = 10; // frames that the rate and the hit rate are averaged over
+const RECENT = 10; // frames that a scheduler's rate is averaged over
 const REJECTIONS_S = 60; // window of a scheduler's rejection rate; shorter while the page has been open for less
 
 let history = [];
@@ -40,36 +40,42 @@ function sparkline(values) {
 }
 
 export function drawTotals({ totals, gateway_console: gatewayConsole }) {
-  const all = rates();
-  const recent = history.slice(-RECENT - 1);
-  const [from, to] = [recent[0].totals, totals];
-  const recentRequests = requests(to) - requests(from);
-  const rate = recent.length > 1 ? Math.max(0, recentRequests) / (recent.at(-1).at - recent[0].at) : -1;
   const scope = totals.traffic ? "this gateway" : "this scheduler";
   $("requests-scope").textContent = `of ${scope}`;
   const tiles = [
-    ["Requests per second", rate < 0 ? "–" : rate.toFixed(rate < 10 ? 1 : 0), sparkline(all)],
-    ["Model cache hit rate", share(to.hits - from.hits, recentRequests), recentRequests > 0 ? `of the last ${recentRequests}` : "no recent requests"],
-    ...(totals.traffic ? gatewayTiles(totals.traffic) : schedulerTiles(totals.scheduling, gatewayConsole)),
-    ["Slots in use", `${totals.busy} of ${totals.slots}`, share(totals.busy, totals.slots)],
-    ["Queued at workers", totals.queued, ""],
-    ["Waiting for a worker", totals.waiting, scope],
-    ["Live workers", totals.lives.live ?? 0, make("span", { class: !isHealthy(totals.lives) && "bad" }, statusCounts(totals.lives) || "none has joined yet")],
+    ...(totals.traffic ? gatewayTiles(totals.traffic) : [rateTile(), ...schedulerTiles(totals.scheduling, gatewayConsole)]),
+    ["Model cache hit rate", share(totals.hits, requests(totals)), requests(totals) ? `${totals.hits} of ${requests(totals)} since the start` : "no requests yet"],
+    ["Queued requests", totals.queued + totals.waiting, `${totals.queued} at workers, ${totals.waiting} at ${scope}`],
+    ["Live workers", totals.lives.live ?? 0, make("span", { class: !isHealthy(totals.lives) && "bad" }, statusCounts(totals.lives) || "none has joined yet"), `${totals.busy} of ${totals.slots} slots in use`],
   ];
   // Unchanged tiles stay in place, so that the link to the gateway keeps its focus.
   const keys = tiles.map(([name, value, ...note], index) => [index, name, value, note.map((each) => each.outerHTML ?? each)]);
   syncChildren($("totals"), keys, ([index]) => tile(tiles[index]));
 }
 
-/** Describe the error rate and time to first token (TTFT) that a gateway has measured. */
-function gatewayTiles({ window_s: window, finished, errors, first_tokens: measured, ttft_p50_s: median, ttft_p95_s: p95 }) {
-  const failed = errors.reduce((sum, [, count]) => sum + count, 0);
-  const reasons = errors.map(([reason, count]) => `${count} ${words(reason)}`);
-  const scope = make("span", {}, `this gateway, last ${window} s`);
+const perSecond = (rate) => rate.toFixed(rate < 1 ? 2 : rate < 10 ? 1 : 0);
+
+/** Describe the rate that this page has seen, because a scheduler keeps only totals. */
+function rateTile() {
+  const recent = history.slice(-RECENT - 1);
+  const [from, to] = [recent[0], recent.at(-1)];
+  const rate = Math.max(0, requests(to.totals) - requests(from.totals)) / (to.at - from.at);
+  return ["Requests per second", to.at > from.at ? perSecond(rate) : "–", sparkline(rates())];
+}
+
+/** Describe what a gateway has measured. The definitions and the window are those of the first row in Grafana. */
+function gatewayTiles(traffic) {
+  const { window_s: window, finished, errors, first_tokens: measured, token_s: tokenSeconds, prompt_tokens: prompts } = traffic;
+  const failed = errors.reduce((sum, [, times]) => sum + times, 0);
+  const reasons = errors.map(([reason, times]) => `${times} ${words(reason)}`);
   const mainReason = failed ? [make("span", { class: "bad", title: reasons.join(", ") }, reasons[0], reasons.length > 1 ? ", …" : "")] : [];
+  const none = finished ? "not measured" : "no requests";
   return [
-    ["Error rate", failureShare(failed, finished), finished ? `${failed} of ${finished} failed` : "no requests", ...mainReason, scope],
-    ["Time to first token", measured ? seconds(median) : "–", measured ? `median of ${measured}; p95 ${seconds(p95)}` : "no requests", scope.cloneNode(true)],
+    ["Requests per second", perSecond(finished / window), `${finished} in ${window / 60} min at this gateway`],
+    ["Failed requests", failureShare(failed, finished), finished ? `${failed} of ${finished} failed` : none, ...mainReason],
+    ["Time to first token", measured ? seconds(traffic.ttft_mean_s) : "–", measured ? `mean of ${measured}; p95 ${seconds(traffic.ttft_p95_s)}` : none],
+    ["Token speed", tokenSeconds > 0 ? `${perSecond(1 / tokenSeconds)}/s` : "–", tokenSeconds > 0 ? "of one response" : none],
+    ["Prompt cache hit rate", share(traffic.cached_tokens, prompts), prompts ? `of ${count(prompts)} tokens` : none],
   ];
 }
 

@@ -32,7 +32,7 @@ function workerParts({ name, state, busy_slots: busy, slots, queued, device, gpu
 }
 
 /** Show what holds the memory of one GPU, or the RAM. */
-export function poolBar({ name, device, capacity_bytes: capacity, used_bytes: used, other_bytes: other, models }) {
+function poolBar({ name, device, capacity_bytes: capacity, used_bytes: used, other_bytes: other, models }) {
   const ranked = models.toSorted((one, next) => next.size_bytes - one.size_bytes);
   const parts = ranked.slice(0, COLOURS).map((model, rank) => [`colour-${rank}`, model.size_bytes, model.name]);
   const rest = used - parts.reduce((sum, [, bytes]) => sum + bytes, 0);

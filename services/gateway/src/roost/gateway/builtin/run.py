@@ -84,9 +84,17 @@ def _requests(call: HttpCall, parsed: BuiltinRequest) -> list[GatewayRequest]:
         if seed is not None:
             options["seed"] = (seed + sample) % 2**32
         request_id = f"{call.request_id}-{index}" if index else call.request_id
-        requests.append(
-            GatewayRequest(call.protocol, parsed.model, parsed.prompts[prompt], request_id, options, parsed.user, prompt_index=prompt)
+        request = GatewayRequest(
+            call.protocol,
+            parsed.model,
+            parsed.prompts[prompt],
+            request_id,
+            options,
+            parsed.user,
+            prompt_index=prompt,
+            is_joined=not parsed.is_stream,
         )
+        requests.append(request)
     return requests
 
 

@@ -21,7 +21,7 @@ from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import Caller
 from roost.service.auth.tenants import OTHERS
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
-from roost.service.records.queries import holder_of
+from roost.service.records.queries import GAVE_UP, holder_of
 from roost.service.records.sender import RecordSender
 from roost.service.telemetry.labels import BoundedLabels, cache_children
 from roost.service.telemetry.logs import get_logger
@@ -60,7 +60,7 @@ def joined_run(runs: Sequence[EndedRun]) -> EndedRun:
     """Return the generations of one request as one. The first error cancels the other choices, and is the request's outcome."""
     if len(runs) == 1:
         return runs[0]
-    run = max(runs, key=lambda each: (each.outcome != "ok", each.outcome != "cancelled"))
+    run = max(runs, key=lambda each: (each.outcome != "ok", each.outcome != "cancelled", each.outcome != GAVE_UP))
     used = combined([each.used for each in runs], [each.prompt_index for each in runs])
     return run._replace(at=min(each.at for each in runs), used=used)
 

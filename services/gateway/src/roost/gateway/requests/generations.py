@@ -37,6 +37,7 @@ from roost.relay.messages import HttpChunk
 from roost.relay.routes import is_translated
 from roost.service.auth.tenants import tenant_of_caller
 from roost.service.errors import status_of
+from roost.service.records.queries import GAVE_UP
 
 
 class Generations:
@@ -118,7 +119,9 @@ class Generations:
         return cast("AsyncGenerator[Event, None]", self.run(request))
 
     def _result_of_cancel(self, served: ServedRequest) -> str:
-        return CallTimedOut.reason.lower() if served.is_at_deadline(self._clock()) else "cancelled"
+        if served.is_at_deadline(self._clock()):
+            return CallTimedOut.reason.lower()
+        return GAVE_UP if served.has_waited_in_vain(self._clock()) else "cancelled"
 
     def _admit(self, request: GatewayRequest) -> ServedRequest:
         served = ServedRequest(request, tenant_of_caller(), self._clock())

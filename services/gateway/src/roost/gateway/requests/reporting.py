@@ -17,18 +17,19 @@ from roost.cluster.errors import InvalidField, NoCapacity, RoostError
 from roost.console.snapshots import LAST_DECISIONS
 from roost.console.traffic import TrafficWindow
 from roost.gateway.http.errors import ApiError
-from roost.gateway.metrics import GatewayMetrics
+from roost.gateway.metrics import GatewayMetrics, is_failure
 from roost.gateway.records.estimates import OutputRates
 from roost.gateway.records.meter import after
 from roost.gateway.records.recorder import EndedRun, RequestRecorder, joined_run, runs_of_call
 from roost.gateway.requests.request import ServedRequest
 from roost.service.auth.tenants import tenant_of_caller
-from roost.service.records.queries import NOT_FAILED
+from roost.service.records.queries import GAVE_UP, NOT_FAILED
 from roost.service.telemetry.labels import OTHER
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.tracing import Spans, trace_id
 
-_CUT_SHORT: Final = (*NOT_FAILED, CallTimedOut.reason.lower())  # outcomes that the model's server is not to blame for
+_UNANSWERED: Final = (GAVE_UP, CallTimedOut.reason.lower())
+_CUT_SHORT: Final = (*NOT_FAILED, *_UNANSWERED)  # outcomes that the model's server is not to blame for
 
 
 class RequestReporter:
@@ -54,39 +55,47 @@ class RequestReporter:
         self._metrics.record_start()
 
     def record_not_admitted(self, served: ServedRequest, error: RoostError) -> None:
-        self.traffic.record_result(error.reason.lower(), self._clock())
         served.keep_error(str(error))
         self._end_run(served, error.reason.lower())
 
     def log_rejection(self, protocol: str, request_id: str, error: RoostError) -> None:
-        """Log a request that was rejected before it could run, and count it in the web console's error rate."""
+        """Log and count a request that was rejected before it could run."""
         self.count_rejection(type(error))
         if self._should_log():
             self._log.info("request", request_id=request_id, protocol=protocol, result=error.reason.lower(), why=str(error)[:200])
 
     def count_rejection(self, kind: type[RoostError]) -> None:
         """Count a request that was rejected before it could run."""
-        self.traffic.record_result(kind.reason.lower(), self._clock())
         if runs_of_call.get() is None:  # or its API counts it when it ends
             self.record_unrun(OTHER, kind.reason.lower())
 
     def record_unrun(self, protocol: str, result: str) -> None:
         """Count a client's request that has failed before its first generation."""
-        self._metrics.record_result(protocol, "", tenant_of_caller(), result)
+        self._count_result(protocol, "", tenant_of_caller(), result)
+
+    def _count_result(self, protocol: str, model: str, tenant: str, result: str) -> None:
+        """Count a client's request, in the same way for the dashboards and the console."""
+        self._metrics.record_result(protocol, model, tenant, result)
+        self.traffic.record_result(result if is_failure(result) else "ok", self._clock())
 
     def record_first_token(self, served: ServedRequest) -> None:
         served.first_token_s = self._clock() - served.began_at
         if not _is_whole(served):
             self._record_ttft(served, served.first_token_s)
 
-    def _record_ttft(self, served: ServedRequest, seconds: float) -> None:
+    def _record_ttft(self, served: ServedRequest, seconds: float, *, is_answered: bool = True) -> None:
+        if is_answered:
+            served.ttft_s = seconds
         if served.is_background or isinstance(served.request.prompt, Embedding):  # their waits say nothing of what a reader feels
             return
         if (call := served.runs_of_call) is not None:
             if call.has_ttft:  # from another choice, or before a rerun
                 return
             call.has_ttft = True
-        self._metrics.record_ttft(served.request.protocol, seconds, served.exemplar)
+        if is_answered:
+            self._metrics.record_ttft(served.request.protocol, seconds, served.exemplar)
+        else:
+            self._metrics.record_unanswered(seconds)
         self.traffic.record_ttft(seconds, self._clock())
 
     def record_call(self, runs: Sequence[EndedRun], route: str = "", request_id: str = "") -> None:
@@ -94,9 +103,12 @@ class RequestReporter:
         run = joined_run(runs)
         tenant, used = "" if run.caller is None else run.caller.tenant, run.used
         if not (run.is_background and run.outcome == NoCapacity.reason.lower()):  # that is how such work is slowed down
-            self._metrics.record_result(run.route, run.known_model, tenant, run.outcome)
+            self._count_result(run.route, run.known_model, tenant, run.outcome)
         if run.outcome in _CUT_SHORT and run.known_model and not run.is_background:  # also a client that has given up waiting
             self._metrics.record_waits(run.known_model, tenant, used.queued_s, used.load_s, used.prefill_s if run.is_prefill_seen else None)
+        if run.outcome == "ok":
+            token_s = used.decode_s / (used.output_tokens - 1) if used.output_tokens > 1 else 0.0
+            self.traffic.record_tokens(used.prompt_tokens, used.cached_tokens, token_s, self._clock())
         if self.recorder is not None:
             self.recorder.record(run, route, request_id)
 
@@ -124,6 +136,8 @@ class RequestReporter:
         is_prefill_seen = has_ended_prefill or (served.first_token_s >= 0 and not _is_whole(served))
         if outcome == "ok" and served.tokens and _is_whole(served) and is_prefill_seen:
             self._record_ttft(served, used.queued_s + used.load_s + used.prefill_s)
+        elif outcome in _UNANSWERED and served.ttft_s < 0:
+            self._record_ttft(served, now - served.began_at, is_answered=False)
         run = EndedRun(
             at,
             served.caller,
@@ -152,7 +166,6 @@ class RequestReporter:
             if served in self.latest:
                 self.latest.remove(served)
             return
-        self.traffic.record_result(served.rejection or result, self._clock())
         request, seconds = served.request, self._clock() - served.began_at
         self._metrics.record_end(request.protocol, tokens=served.tokens, resumes=served.resumes)
         if not served.is_background:
@@ -175,7 +188,7 @@ class RequestReporter:
             attempts=served.attempts,
             resumes=served.resumes,
             tokens=served.tokens,
-            first_token_s=round(served.first_token_s, 4),
+            first_token_s=round(served.first_token_s if served.ttft_s < 0 else served.ttft_s, 4),
             seconds=round(seconds, 4),
             result=result,
         )

@@ -38,6 +38,7 @@ NAME: Final = "the gateway"
 WAITING: Final = "waiting"  # for a worker
 DEADLINE_ROUNDING: Final = 0.01  # gRPC rounds a timeout up to 3 digits
 TRANSIT_S: Final = 0.05  # that a request may take to get here, beyond what its cancel takes
+LONG_WAIT_S: Final = 10.0  # a caller who leaves later, with nothing, has given up
 _QUOTED_OBJECT: Final = re.compile(r"""\{\s*["'].*""", re.DOTALL)  # and all that follows it
 _WAITS: Final = (WAITING, Phase.QUEUED.value, Phase.LOADING.value)
 
@@ -107,6 +108,8 @@ class ServedRequest:
         self.runs_of_call = runs_of_call.get()
         self.replaces: list[EndedRun] = []  # failed generations of the same HTTP request
         self.first_token_s = -1.0
+        self.ttft_s = -1.0  # earlier than that if the response is not streamed
+        self.is_cancelled = False  # by an operator or its owner, not by a disconnect
         self.tokens = 0
         self.resumes = 0  # after a failure or a migration
         self.was_preempted = False  # that ended its last attempt
@@ -134,6 +137,11 @@ class ServedRequest:
         if timeout_s is None or self.request.protocol != "grpc":
             return False
         return now - self.began_at >= (1 - DEADLINE_ROUNDING) * timeout_s - TRANSIT_S
+
+    def has_waited_in_vain(self, now: float) -> bool:
+        """Return whether its caller has waited long and received nothing. Background work is expected to wait."""
+        has_received = self.tokens > 0 and not self.request.is_joined
+        return now - self.began_at >= LONG_WAIT_S and not (has_received or self.is_background or self.is_cancelled)
 
     def enter_phase(self, phase: str) -> None:
         self.phase, self._tokens_at_phase = phase, self.tokens

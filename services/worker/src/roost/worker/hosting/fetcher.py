@@ -237,7 +237,7 @@ class Fetcher:
         self._driver.dispatch()
 
     def _fail(self, residency: Residency, error: RoostError) -> None:
-        self._history.load_failed(residency, error.why if isinstance(error, ModelLoadFailed) else str(error))
+        self._history.download_failed(residency, error.why if isinstance(error, ModelLoadFailed) else str(error))
         self._core.fetches.fetch_failed(residency, error, time.monotonic())
 
     def _check_fits(self, name: str) -> None:

@@ -56,9 +56,13 @@ class ModelHistory:
         self._emit(residency, "woke" if has_slept else "loaded", cause, self._clock() - residency.load_started_at, max_parallel)
 
     def load_failed(self, residency: Residency, why: str) -> None:
-        """Record a load or a download that has failed."""
+        """Record a load that has failed."""
         cause = self._cause_of(residency)
         self._emit(residency, "load_failed", Cause(cause.reason, why), self._clock() - residency.load_started_at)
+
+    def download_failed(self, residency: Residency, why: str) -> None:
+        self._metrics.load_ended(residency.model, is_ok=False, seconds=0.0)
+        self.load_failed(residency, why)
 
     def check_failed(self, error: ModelLoadFailed) -> None:
         """Record that a model failed the check before its load. Each request repeats the check, so one cause is recorded once."""

@@ -1,0 +1,45 @@
+"""Export the workers' problems from a scheduler, which also knows of workers that Prometheus cannot scrape."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping
+from typing import Final
+
+from prometheus_client import CollectorRegistry
+
+from roost.cluster.problems import KINDS, RESTARTED, problems_of
+from roost.cluster.tracking.worker_entry import WorkerEntry
+from roost.service.telemetry.collectors import SnapshotGauge
+from roost.service.telemetry.labels import BoundedLabels
+
+RESTARTS_WINDOW_S: Final = 600.0
+
+
+class ProblemMetrics:
+    """A worker that stops in good order leaves the view, so only its other restarts count."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        text = f"1 while a worker has a problem: {', '.join(KINDS)}. For the last, its unplanned restarts in 10 minutes."
+        self._gauge = SnapshotGauge("roost_worker_problem", text, ("worker", "problem", "model"), registry)
+        self._models = BoundedLabels()
+        self._epochs: dict[str, int] = {}  # of the workers that were not draining
+        self._restarts: deque[tuple[float, str]] = deque()
+
+    def measure(self, entries: Mapping[str, WorkerEntry], now: float) -> None:
+        """Update the gauge, in O(workers + loaded models)."""
+        self._find_restarts(entries, now)
+        restarts = Counter(name for _, name in self._restarts if name in entries)
+        values: dict[tuple[str, ...], float] = {(name, RESTARTED, ""): count for name, count in restarts.items()}
+        for name, entry in entries.items():
+            for kind, model in problems_of(entry.state, entry.liveness):
+                values[name, kind, model and self._models.label_for(model)] = 1
+        self._gauge.set(values)
+
+    def _find_restarts(self, entries: Mapping[str, WorkerEntry], now: float) -> None:
+        for name, epoch in self._epochs.items():
+            if (entry := entries.get(name)) is not None and entry.state.epoch not in (0, epoch):
+                self._restarts.append((now, name))
+        self._epochs = {name: entry.state.epoch for name, entry in entries.items() if entry.state.epoch and not entry.state.is_draining}
+        while self._restarts and self._restarts[0][0] <= now - RESTARTS_WINDOW_S:
+            self._restarts.popleft()

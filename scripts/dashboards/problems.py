@@ -1,0 +1,61 @@
+"""The table of what is wrong now. Unlike an alert, a row needs no minimum of time or evidence."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dashboards.expressions import FILTERS, MODEL_FILTERS, NOW, TARGET, increase, labelled, maximum, named, selector
+from dashboards.panels import Column, Panel, PanelKind, Query
+
+from roost.cluster import problems
+from roost.cluster.reach import UNREACHABLE
+
+LOW_DISK_BYTES: Final = 1e9  # as in the alert RoostDiskFull
+
+
+def not_scraped(where: str = "") -> str:
+    """Return the query for Roost's processes that do not respond to Prometheus."""
+    return f"({selector('up')} == 0 and on ({', '.join(TARGET)}) present_over_time({selector('roost_build_info', where)}[1d]))"
+
+
+def _on_workers(counter: str, where: str) -> str:
+    return named(f"{increase(counter, *TARGET, 'model', where=where, filters=MODEL_FILTERS, over=NOW)} > 0", "model")
+
+
+_OF_SCHEDULERS: Final = {
+    problems.DEAD: "worker is dead",
+    problems.SUSPECT: "worker is silent",
+    UNREACHABLE: "no gateway can call it",
+    problems.LOST_GPU: "GPU is lost",
+    problems.LOAD_OVERDUE: "load is overdue",
+    problems.REQUESTS_OVERDUE: "overdue requests hold all slots",
+    problems.RESTARTED: "worker has restarted",
+}
+_FAILED: Final = increase("roost_gateway_model_requests_total", "model", where='outcome="failed"', filters=MODEL_FILTERS, over=NOW)
+_OTHERS: Final = {
+    "requests fail": f"{_FAILED} > 0",
+    "load or download fails": _on_workers("roost_model_loads_total", 'result="failed"'),
+    "model server has crashed": _on_workers("roost_model_unloads_total", 'reason="crashed"'),
+    "disk is almost full": named(f"{maximum('roost_disk_free_bytes', *TARGET)} < {LOW_DISK_BYTES:g}"),
+    "rollout has stopped": named(f"{maximum('roost_rollout_stopped', *TARGET, 'model')} > 0", "model"),
+    "database fails": f"{maximum('roost_database_failing', 'instance')} > 0",
+    "process does not respond": f"max by (instance) ({not_scraped()})",
+    "no worker is live": f"""{maximum("roost_workers", where='liveness="live"')} == 0""",
+}
+_QUERIES: Final = (
+    maximum("roost_worker_problem", "problem", "worker", "model", filters=f'{FILTERS}, model=~"$model|"'),
+    *(labelled(query, "problem", text) for text, query in _OTHERS.items()),
+)
+PROBLEMS: Final = Panel(
+    "Problems",
+    "What is wrong now, or has failed in the last 2 minutes. Restarts stay for 10. docs/dashboards.md says what to do.",
+    "short",
+    (Query(" or ".join(_QUERIES), "{{problem}}"),),
+    PanelKind.TABLE,
+    columns=(Column("problem", _OF_SCHEDULERS, "orange"), *map(Column, ("model", "worker", "instance"))),
+    details="control",
+    no_data_text="none seen",
+    width=11,
+    height=7,
+    number=19,
+)

@@ -1,0 +1,64 @@
+"""Measure the memory, CPU time and disk space that a worker really uses. This runs at each scrape, outside the event loop."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from roost.cluster.memory.pools import HOST
+from roost.worker.gpu.monitor import GpuMonitor
+
+
+class MachineMetrics(Collector):
+    """`monitor` is None without GPUs. A server that the worker has not started as a descendant, such as a container, is not measured."""
+
+    def __init__(self, models_dir: Path, monitor: GpuMonitor | None) -> None:
+        self._models_dir = models_dir
+        self._monitor = monitor
+        self._cpu_s = 0.0
+
+    def collect(self) -> Iterator[Metric]:
+        ram_bytes, cpu_s = _use_of_processes()
+        self._cpu_s = max(self._cpu_s, cpu_s)  # a process may end while they are read
+        yield CounterMetricFamily("roost_host_cpu_seconds", "CPU time of the worker and its model servers.", value=self._cpu_s)
+
+        text = "Memory in use: on a GPU by all programs, and on the host by the worker and its model servers (RSS)."
+        measured = GaugeMetricFamily("roost_pool_measured_bytes", text, labels=["pool"])
+        measured.add_metric([HOST], ram_bytes)
+        for name, used_bytes in self._gpu_use():
+            measured.add_metric([name], used_bytes)
+        yield measured
+
+        free = GaugeMetricFamily("roost_disk_free_bytes", "Free space on the disk of the worker's models folder.")
+        with suppress(OSError):
+            folder = next(each for each in (self._models_dir, *self._models_dir.absolute().parents) if each.exists())
+            free.add_metric([], shutil.disk_usage(folder).free)
+        yield free
+
+    def _gpu_use(self) -> Iterator[tuple[str, int]]:
+        if (monitor := self._monitor) is None:
+            return
+        for card, sample in zip(monitor.reader.cards, monitor.samples, strict=True):
+            is_outdated = monitor.problem and sample.utilization is None
+            if not is_outdated:
+                yield card.name, sample.used_bytes
+
+
+def _use_of_processes() -> tuple[int, float]:
+    """Return the resident memory and the CPU time of this process and its descendants. The time includes those that have ended."""
+    own = psutil.Process()
+    processes = [own]
+    with suppress(psutil.Error):
+        processes += own.children(recursive=True)
+    ram_bytes, cpu_s = 0, 0.0
+    for process in processes:
+        with suppress(psutil.Error):
+            ram_bytes += process.memory_info().rss
+            cpu_s += sum(process.cpu_times()[:4])
+    return ram_bytes, cpu_s
