@@ -18,9 +18,11 @@ receivers:
 inhibit_rules:
   # When nothing can be scheduled, suppress the alerts that follow from that.
   - source_matchers: ['alertname=~"RoostCoordinatorDown|RoostNoLiveWorkers"']
-    target_matchers: ['severity="warning"']
+    target_matchers: ['alertname=~"RoostWorkerDisconnected|RoostAttemptsFailing|RoostRefusalsHigh|RoostClientsWaiting|RoostFirstTokenSlow"']
   - source_matchers: ['alertname="RoostNoLiveWorkers"']
-    target_matchers: ['alertname=~"RoostRequestsFailing|RoostErrorBudgetBurning"']
+    target_matchers: ['alertname=~"RoostWorkerDead|RoostWorkerUnreachable|RoostModelFailing|RoostQueueGrowing"']
+  - source_matchers: ['alertname="RoostNoLiveWorkers"']
+    target_matchers: ['alertname=~"RoostRequestsFailing|RoostErrorBudgetBurning|RoostErrorBudgetLeaking"']
 
   # The same failed requests, from the most urgent alert to the least.
   - source_matchers: ['alertname="RoostRequestsFailing"']
@@ -31,7 +33,10 @@ inhibit_rules:
     target_matchers: ['alertname="RoostAttemptsFailing"']
 
   # A cause silences its effects on the same model or machine.
-  - source_matchers: ['alertname=~"RoostModelFailing|RoostRolloutStopped"']
+  - source_matchers: ['alertname="RoostModelLoadsFailing"']
+    target_matchers: ['alertname="RoostModelFailing"']
+    equal: [model]
+  - source_matchers: ['alertname="RoostRolloutStopped"']
     target_matchers: ['alertname="RoostModelLoadsFailing"']
     equal: [model]
   - source_matchers: ['alertname=~"RoostGpuLost|RoostDiskFull"']

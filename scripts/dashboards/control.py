@@ -26,6 +26,7 @@ _NO_SIDECARS: Final = "no sidecars"
 _REPLICA: Final = ("pool", "model", "replica")
 # A worker without GPUs has no pools.
 _PLANNED: Final = f"{total('roost_pool_used_bytes', *TARGET, 'pool')} or {labelled(total('roost_cache_bytes', *TARGET), 'pool', 'host')}"
+_RESTARTS: Final = f"changes({selector('process_start_time_seconds')}[10m]) and on ({', '.join(TARGET)}) roost_build_info"
 _CRASHES: Final = increase("roost_model_unloads_total", *TARGET, "model", where='reason="crashed"', filters=MODEL_FILTERS, over="10m")
 
 WORKERS: Final = Row(
@@ -144,7 +145,7 @@ HARDWARE: Final = Row(
     (
         Panel(
             "Replicas by device",
-            "A row for each replica on each of its GPUs, or on the host if it has none.",
+            "A row for each replica on each of its GPUs, or on the host if it has none. Workers of release 0.5.0 do not report this.",
             "short",
             (
                 Query(
@@ -154,7 +155,7 @@ HARDWARE: Final = Row(
             ),
             PanelKind.TIMELINE,
             states=((1, "asleep", "blue"), (2, "loading", "orange"), (3, "ready", "green"), (4, "overdue", "red")),
-            no_data_text="no model is loaded",
+            no_data_text="no replica is reported",
             width=24,
             height=12,
         ),
@@ -188,7 +189,7 @@ HARDWARE: Final = Row(
             "Restarts of Roost's processes, and crashes of model servers, in the last 10 minutes.",
             "short",
             (
-                Query(f"max by (instance) (changes({selector('process_start_time_seconds')}[10m])) > 0", "{{instance}}"),
+                Query(f"max by (instance) ({_RESTARTS}) > 0", "{{instance}}"),
                 Query(f"{named(_CRASHES, 'model')} > 0", "{{worker}}: {{model}}"),
             ),
             decimals=0,

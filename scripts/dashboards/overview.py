@@ -36,6 +36,7 @@ NO_PROMPTS: Final = "no server counts cached tokens"
 GATEWAY_DOWN: Final = (-1, "a gateway is down", "red")
 _FROM_ZERO: Final = ((None, "text"), (0, "green"))  # missing data gets the first colour
 _REQUESTS: Final = "roost_gateway_requests_total"
+_RUNNING: Final = selector("roost_gateway_running")
 _BACKGROUND: Final = f"{selector('roost_decider_background_queued')} or {selector('roost_background_requests')}"
 _DEAD: Final = selector("roost_workers", 'liveness="dead"')
 ANNOTATIONS: Final = (
@@ -57,7 +58,9 @@ def prompt_hit_rate(*by: str, filters: str) -> str:
 
 
 def _failed(over: str) -> str:
-    return share(increase(_REQUESTS, where=FAILED, over=over), increase(_REQUESTS, over=over))
+    """Give the share of failures. It is 0 only if a request was served."""
+    failed, served, total_count = (increase(_REQUESTS, where=where, over=over) for where in (FAILED, 'result="ok"', ""))
+    return f"({failed} > 0 or 0 * ({served} > 0)) / ({total_count} > 0)"
 
 
 def _ttft(over: str) -> str:
@@ -73,15 +76,19 @@ def _token_speed(over: str) -> str:
 
 
 def _now(query: Callable[[str], str]) -> str:
-    return f"{query(NOW)} or {query(QUIET_NOW)}"
+    """Give the latest value. The longer window must not stand in for requests that hang."""
+    return f"({query(NOW)} or ({query(QUIET_NOW)} unless on () {_RUNNING} > 0))"
 
 
-def _unless_gateway_is_down(query: str) -> str:
+def _at_gateways(query: str) -> str:
+    return f"{query} and on () {_RUNNING}"
+
+
+def _gateway_down() -> str:
     """Give the value of GATEWAY_DOWN while a gateway does not respond, because nobody counts its clients."""
-    running = selector("roost_gateway_running")
-    all_are_gone = f"(present_over_time({running}[1h]) unless on () {running})"
+    all_are_gone = f"(present_over_time({_RUNNING}[1h]) unless on () {_RUNNING})"
     silent = not_scraped('service="gateway"')
-    return f"{GATEWAY_DOWN[0]} * group({silent} or {all_are_gone}) or {query}"
+    return f"{GATEWAY_DOWN[0]} * group({silent} or {all_are_gone})"
 
 
 SERVED: Final = Row(
@@ -89,16 +96,16 @@ SERVED: Final = Row(
     (
         Panel(
             "Failed requests",
-            "Share of clients' requests that failed in the last 2 minutes, or in 5 if those had none. A caller who left after 10 s with "
-            "nothing counts, and a caller's own mistake does not.",
+            "Share of clients' requests that failed in the last 2 minutes, or in 5 if those had none. A caller who left after 10 s "
+            "without output counts, and a caller's own mistake does not.",
             "percentunit",
-            (Query(_unless_gateway_is_down(_now(_failed)), "failed"),),
+            (Query(_at_gateways(_now(_failed)), "failed"), Query(_gateway_down(), "gateways")),
             PanelKind.NUMBER,
             steps=(*_FROM_ZERO, (0.01, "orange"), (0.05, "red")),
             states=(GATEWAY_DOWN,),
             details="queues",
             decimals=1,
-            no_data_text=NO_REQUESTS,
+            no_data_text="nobody was served",
             width=6,
             height=4,
         ),
@@ -107,10 +114,9 @@ SERVED: Final = Row(
             "Mean time to first token, from a request's arrival at a gateway, in the same window. An unstreamed one counts until its "
             "prefill ended, and one that gave up before its first token counts with its whole wait.",
             "s",
-            (Query(_unless_gateway_is_down(_now(_ttft)), "mean"),),
+            (Query(_at_gateways(_now(_ttft)), "mean"),),
             PanelKind.NUMBER,
             steps=(*_FROM_ZERO, (5, "orange"), (30, "red")),
-            states=(GATEWAY_DOWN,),
             details="queues",
             no_data_text=NO_REQUESTS,
             width=6,

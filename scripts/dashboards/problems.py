@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dashboards.expressions import FILTERS, MODEL_FILTERS, NOW, TARGET, increase, labelled, maximum, named, selector
+from dashboards.expressions import FILTERS, MODEL_FILTERS, NOW, TARGET, increase, labelled, maximum, named, selector, total
 from dashboards.panels import Column, Panel, PanelKind, Query
 
 from roost.cluster import problems
@@ -15,7 +15,7 @@ LOW_DISK_BYTES: Final = 1e9  # as in the alert RoostDiskFull
 
 def not_scraped(where: str = "") -> str:
     """Return the query for Roost's processes that do not respond to Prometheus."""
-    return f"({selector('up')} == 0 and on ({', '.join(TARGET)}) present_over_time({selector('roost_build_info', where)}[1d]))"
+    return f"({selector('up')} == 0 and on ({', '.join(TARGET)}) present_over_time({selector('roost_build_info', where)}[1h]))"
 
 
 def _on_workers(counter: str, where: str) -> str:
@@ -34,6 +34,7 @@ _OF_SCHEDULERS: Final = {
 _FAILED: Final = increase("roost_gateway_model_requests_total", "model", where='outcome="failed"', filters=MODEL_FILTERS, over=NOW)
 _OTHERS: Final = {
     "requests fail": f"{_FAILED} > 0",
+    "no token for 30 s": f"{total('roost_gateway_stalled_requests', 'model', filters=MODEL_FILTERS)} > 0",
     "load or download fails": _on_workers("roost_model_loads_total", 'result="failed"'),
     "model server has crashed": _on_workers("roost_model_unloads_total", 'reason="crashed"'),
     "disk is almost full": named(f"{maximum('roost_disk_free_bytes', *TARGET)} < {LOW_DISK_BYTES:g}"),
@@ -42,8 +43,11 @@ _OTHERS: Final = {
     "process does not respond": f"max by (instance) ({not_scraped()})",
     "no worker is live": f"""{maximum("roost_workers", where='liveness="live"')} == 0""",
 }
+_REPORTED: Final = selector("roost_worker_problem", filters=f'{FILTERS}, model=~"$model|"')
+# A sidecar that is cut off takes all others for dead, so sidecars count only while no coordinator is scraped.
+_OVERRULED: Final = f"roost_gossip_members and on () {selector('roost_worker_alive')}"
 _QUERIES: Final = (
-    maximum("roost_worker_problem", "problem", "worker", "model", filters=f'{FILTERS}, model=~"$model|"'),
+    f"max by (problem, worker, model) ({_REPORTED} unless on ({', '.join(TARGET)}) ({_OVERRULED}))",
     *(labelled(query, "problem", text) for text, query in _OTHERS.items()),
 )
 PROBLEMS: Final = Panel(

@@ -152,6 +152,17 @@ def a_start_hangs(stage):
     stage.names("load", model="hung", worker="worker-1")
 
 
+def a_stream_hangs(stage):
+    (stage.folder / "chat/hold").touch()
+    body = {"model": "chat", "messages": [{"role": "user", "content": "hi"}], "stream": True}
+    response = stage.pool.submit(stage.http.post, "/v1/chat/completions", json=body)
+    try:
+        stage.names("no token", model="chat")
+    finally:
+        (stage.folder / "chat/hold").unlink()
+    assert response.result().is_success
+
+
 def a_gpu_is_lost(stage):
     stage.gpus.lose("unknown error", cards=[1], nvml_card=15)
     stage.names("GPU", worker="worker-gpu")
@@ -190,8 +201,8 @@ def the_coordinator_pauses(stage):
 
 def the_gateway_dies(stage):
     stage.cluster.gateway.kill()
-    for title in ("Failed requests", "Mean TTFT"):
-        stage.shows(title, lambda values: [("gateway" in text, colour) for text, colour in values] == [(True, "red")])
+    stage.shows("Failed requests", lambda values: [("gateway" in text, colour) for text, colour in values] == [(True, "red")])
+    stage.shows("Mean TTFT", lambda values: [colour for _, colour in values] == ["plain"])
     stage.names("does not respond", instance=stage.target("gateway"))
 
 
@@ -203,6 +214,7 @@ def test_the_overview_names_each_incident(engine, tmp_path):
             callers_give_up,
             a_server_is_killed_at_each_load,
             a_download_does_not_fit,
+            a_stream_hangs,
             a_start_hangs,
             a_gpu_is_lost,
             a_worker_keeps_dying,

@@ -60,3 +60,18 @@ tests:
               summary: 10% of requests failed in the last 30 minutes, and the 6-hour error rate is too high.
               description: At this rate the monthly error budget lasts 5 days.
               runbook_url: docs/dashboards.md#requests-fail
+
+  - name: a lone caller whose every request fails after 6 minutes, for a load that fails
+    interval: 30s
+    input_series:
+      - series: 'roost_gateway_model_requests_total{instance="gateway",model="m",outcome="failed"}'
+        values: &slowly 0x11 1x11 2x11 3x11 4x11 5x11 6x11 7x11 8x11 9x11 10x11 11x11
+      - {series: 'roost_model_loads_total{instance="w",model="m",result="failed"}', values: *slowly}
+      - {series: 'roost_worker_info{instance="w",worker="w",hardware="CPU"}', values: 1x150}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="RoostModelFailing"}', value: 1}]
+      - expr: count(ALERTS{alertname="RoostModelLoadsFailing", alertstate="firing"})
+        eval_time: 65m
+        exp_samples: [{labels: "{}", value: 1}]

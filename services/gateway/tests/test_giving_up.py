@@ -1,6 +1,7 @@
 """A caller who leaves counts as failed only after a long wait with nothing. The cluster is a stand-in."""
 
 import asyncio
+import contextvars
 import json
 
 import httpx
@@ -10,7 +11,7 @@ from gateways import gateway_for
 from hang_timeout import HANG_TIMEOUT_S
 from prometheus_client.parser import text_string_to_metric_families
 
-from roost.gateway.requests.request import LONG_WAIT_S, GatewayRequest, ServedRequest
+from roost.gateway.requests.request import LONG_WAIT_S, STALLED_S, GatewayRequest, ServedRequest, is_call_interrupted, is_call_joined
 
 
 @pytest.mark.parametrize(
@@ -27,6 +28,28 @@ def test_only_a_long_wait_with_nothing_is_in_vain(waited_s, tokens, fields, has_
     served = ServedRequest(GatewayRequest("openai", "m", "Hi", "id", **fields), "", 100.0)
     served.tokens = tokens
     assert served.has_waited_in_vain(100.0 + waited_s) == has_given_up
+
+
+def request_at(now):
+    return ServedRequest(GatewayRequest("openai", "m", "Hi", "id"), "", now)
+
+
+def test_a_stream_that_has_stopped_flowing_is_stalled_and_in_vain():
+    served = request_at(0.0)
+    served.tokens = 1
+    assert [served.is_stalled(now) for now in (100.0, 101.0, 100.0 + STALLED_S)] == [False, False, True]
+    assert served.has_waited_in_vain(100.0 + STALLED_S)
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "tokens", "has_given_up"), [(is_call_joined, True, 5, True), (is_call_interrupted, lambda: True, 0, False)]
+)
+def test_a_unary_call_receives_nothing_early_and_an_interrupted_one_has_not_given_up(variable, value, tokens, has_given_up):
+    context = contextvars.copy_context()
+    context.run(variable.set, value)
+    served = context.run(request_at, 0.0)
+    served.tokens = tokens
+    assert served.has_waited_in_vain(600.0) == has_given_up
 
 
 @pytest.mark.parametrize("fields", [{}, {"stream": True}, {"n": 2}])

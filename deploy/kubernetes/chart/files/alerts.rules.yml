@@ -113,6 +113,12 @@ groups:
           (sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[5m])) >= 5)
             / sum by (model) (increase(roost_gateway_model_requests_total[5m])) > 0.25
             and sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[2m])) > 0
+          or
+          # With little traffic or long timeouts: it has only failed for a long time.
+          (sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[30m])) >= 3)
+            / sum by (model) (increase(roost_gateway_model_requests_total{outcome=~"ok|failed"}[30m])) == 1
+            and sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[15m])) > 0
+            and sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[15m] offset 15m)) > 0
         for: 4m # longer than one burst of retries stays in the last window
         labels: {severity: warning}
         annotations:
@@ -220,11 +226,15 @@ groups:
           description: Its other replicas keep serving. `roost models history` has the error; correct or undo the change.
           runbook_url: docs/operations.md#rollouts
       - alert: RoostModelLoadsFailing
-        # One failure cannot outlast `for`, and a load that works ends the alert.
+        # One burst of failures cannot outlast `for`, and a load that works ends the alert. The second part is for slow failures.
         expr: |
           (
-            sum by (instance, model) (increase(roost_model_loads_total{result="failed"}[5m])) > 0
-              unless on (instance, model) roost_model_state == 3
+            (
+              sum by (instance, model) (increase(roost_model_loads_total{result="failed"}[5m])) > 0
+                or sum by (instance, model) (increase(roost_model_loads_total{result="failed"}[45m])) > 0
+                  and sum by (instance, model) (increase(roost_model_loads_total{result="failed"}[45m] offset 45m)) > 0
+                  unless sum by (instance, model) (increase(roost_model_loads_total{result="ok"}[45m])) > 0
+            ) unless on (instance, model) roost_model_state == 3
           ) * on (instance) group_left (worker) instance:roost_worker:info
         for: 10m
         labels: {severity: warning}

@@ -38,4 +38,4 @@ def test_the_means_leave_out_responses_without_a_time():
     for at, (ttft_s, token_s) in enumerate([(1.0, 0.1), (2.0, 0.0), (6.0, 0.3)]):
         window.record_ttft(ttft_s, at)
         window.record_tokens(100, 40, token_s, at)
-    assert window.summary(3.0)[6:] == pytest.approx((3.0, 0.2, 300, 120))
+    assert window.summary(3.0)[6:10] == pytest.approx((3.0, 0.2, 300, 120))

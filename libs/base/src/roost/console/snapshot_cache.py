@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
+from dataclasses import replace
 from json import dumps
 from typing import Final, NamedTuple, TypeVar
 
@@ -174,6 +175,8 @@ class SnapshotCache:
             self._events.extend(self._timed(lambda: tuple(diff_snapshots(before, snapshot))))
 
     def _render(self, snapshot: ConsoleSnapshot, scope: Scope, models: Visible, *, with_requests: bool) -> bytes:
+        if snapshot.traffic is not None and not with_requests:  # on a quiet gateway, these would describe another tenant's prompt
+            snapshot = replace(snapshot, traffic=snapshot.traffic._replace(prompt_tokens=0, cached_tokens=0))
         view = build_frame(snapshot, scope, lambda: time.sleep(PAUSE_S), models)
         view.update(self._constants)
         view["happened"] = [

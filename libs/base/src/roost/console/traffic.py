@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 WINDOW_S: Final = 120  # as in the first row of the overview dashboard
+NEITHER: Final = "neither"  # the result of a request that was not served, but is no failure of the cluster
 MIN_TTFT_S: Final = 1e-4  # shorter times count as this one
 BUCKETS_PER_E: Final = 50  # histogram buckets per factor of e: a percentile is within 1% of the measured time
 
@@ -15,7 +16,7 @@ BUCKETS_PER_E: Final = 50  # histogram buckets per factor of e: a percentile is 
 class TrafficSummary(NamedTuple):
     """A gateway's requests in the last `window_s` seconds.
 
-    `finished` counts the requests that succeeded or failed, and `errors` counts the failed ones by reason, most frequent first.
+    `finished` counts the requests, `served` those that succeeded, and `errors` the failed ones by reason, most frequent first.
     `first_tokens` counts the TTFT measurements; if there are none, the percentiles and the mean are -1. `token_s` is the
     mean time between a response's tokens, or -1.
     """
@@ -30,6 +31,7 @@ class TrafficSummary(NamedTuple):
     token_s: float = -1
     prompt_tokens: int = 0
     cached_tokens: int = 0
+    served: int = 0
 
 
 @dataclass(slots=True)
@@ -51,7 +53,7 @@ class TrafficWindow:
         self._seconds: deque[_SecondOfTraffic] = deque(maxlen=WINDOW_S)
 
     def record_result(self, result: str, now: float) -> None:
-        """Count a finished request for the error rate. `result` is "ok" or an error reason; "cancelled" requests are ignored."""
+        """Count a finished request for the error rate. `result` is "ok", NEITHER or an error reason; "cancelled" requests are ignored."""
         if result != "cancelled":
             self._current(now).results[result] += 1
 
@@ -78,7 +80,7 @@ class TrafficWindow:
             results.update(each.results)
             buckets.update(each.ttft_buckets)
         timed = sum(each.timed_responses for each in recent)
-        errors = tuple((reason, count) for reason, count in results.most_common() if reason != "ok")
+        errors = tuple((reason, count) for reason, count in results.most_common() if reason not in ("ok", NEITHER))
         return TrafficSummary(
             WINDOW_S,
             results.total(),
@@ -90,6 +92,7 @@ class TrafficWindow:
             sum(each.token_s for each in recent) / timed if timed else -1,
             sum(each.prompt_tokens for each in recent),
             sum(each.cached_tokens for each in recent),
+            results["ok"],
         )
 
     def _current(self, now: float) -> _SecondOfTraffic:

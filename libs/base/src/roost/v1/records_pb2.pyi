@@ -60,7 +60,7 @@ class RecordedRequest(_message.Message):
     worker: _builtins.str
     """The last worker that it was sent to. Empty: none."""
     outcome: _builtins.str
-    """"ok", "cancelled", "model_server_error", or an error's reason in lower case."""
+    """"ok", "cancelled", "gave_up", "model_server_error", or an error's reason in lower case."""
     prompt_tokens: _builtins.int
     """Including the cached ones."""
     cached_tokens: _builtins.int

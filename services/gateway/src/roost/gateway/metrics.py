@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter as Tally
 from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
@@ -58,7 +59,7 @@ class GatewayMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._running = Gauge("roost_gateway_running", "Generation requests in progress.", registry=registry)
-        text = "Finished requests, each once, by result: ok, cancelled, gave_up (the client left after 10 s with nothing), or the error."
+        text = "Finished requests, each once, by result: ok, cancelled, gave_up (left after 10 s without output), or the error reason."
         self._requests = FastCounter("roost_gateway_requests", text, ["protocol", "result"], registry)
         self._tenants = BoundedLabels()
         text = "Finished requests, by tenant and result. Requests without a tenant count as others."
@@ -75,6 +76,8 @@ class GatewayMetrics:
         text = "The highest share of a daily or monthly quota that one of a tenant's keys has used."
         self._quotas = SnapshotGauge("roost_gateway_quota_used_ratio", text, ["tenant"], registry)
         self.queued = QueuedGauge(registry)
+        text = "Requests that have had no token for 30 s. An unstreamed response of a model server counts only until it starts."
+        self._stalled = SnapshotGauge("roost_gateway_stalled_requests", text, ["model"], registry)
         self._names = BoundedLabels()
         self._group_requests = Counter(
             "roost_gateway_group_requests",
@@ -123,6 +126,10 @@ class GatewayMetrics:
         """Export the used shares of the keys' quotas, each with its key's tenant."""
         ascending = sorted(shares, key=lambda each: each[1])
         self._quotas.set({(self._tenants.label_for(tenant or OTHERS),): share for tenant, share in ascending})
+
+    def set_stalled(self, models: Iterable[str]) -> None:
+        """Export the stalled requests, given the model of each."""
+        self._stalled.set(Tally((self._models.label_for(model),) for model in models))
 
     def record_start(self) -> None:
         self._running.inc()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
@@ -35,10 +36,11 @@ class MachineMetrics(Collector):
             measured.add_metric([name], used_bytes)
         yield measured
 
-        free = GaugeMetricFamily("roost_disk_free_bytes", "Free space on the disk of the worker's models folder.")
+        free = GaugeMetricFamily("roost_disk_free_bytes", "Free space on the disk of the worker's models folder, unless that is read-only.")
         with suppress(OSError):
             folder = next(each for each in (self._models_dir, *self._models_dir.absolute().parents) if each.exists())
-            free.add_metric([], shutil.disk_usage(folder).free)
+            if os.access(folder, os.W_OK):
+                free.add_metric([], shutil.disk_usage(folder).free)
         yield free
 
     def _gpu_use(self) -> Iterator[tuple[str, int]]:

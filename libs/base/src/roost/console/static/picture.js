@@ -15,14 +15,18 @@ const PROBLEMS = {
   requests_overdue: (model) => `Overdue requests hold all slots of ${model}.`,
 };
 
-export function drawPicture({ machines, rows }) {
+export function drawPicture({ machines }) {
   const picture = $(site.isOneMachine ? "overview-memory" : "picture");
-  const blocks = machines.flatMap(({ bars }) => bars.flatMap((bar) => bar.blocks));
+  const bars = machines.flatMap((machine) => machine.bars);
+  const blocks = bars.flatMap((bar) => bar.blocks);
   const labels = shortLabels(blocks.map(({ name }) => name), LABEL);
   $("with-picture").hidden = !machines.length;
-  $("no-models").hidden = blocks.length > 0 || rows.length > machines.flatMap(({ workers }) => workers).length;
-  const barPx = picture.querySelector(".memory")?.clientWidth ?? picture.clientWidth / 2;
-  patch(picture, machines.map((machine) => machineCard(machine, labels, barPx)));
+  $("no-models").hidden = blocks.length > 0 || !bars.length || bars.some(({ used }) => used);
+  const barPx = () => picture.querySelector(".memory")?.clientWidth ?? 0;
+  const draw = (width) => patch(picture, machines.map((machine) => machineCard(machine, labels, width)));
+  const knownPx = barPx();
+  draw(knownPx);
+  if (barPx() !== knownPx) draw(barPx()); // the first bar has only now been laid out
 }
 
 function machineCard({ workers, bars }, labels, barPx) {

@@ -44,7 +44,7 @@ export function drawTotals({ totals, gateway_console: gatewayConsole }) {
   $("requests-scope").textContent = `of ${scope}`;
   const tiles = [
     ...(totals.traffic ? gatewayTiles(totals.traffic) : [rateTile(), ...schedulerTiles(totals.scheduling, gatewayConsole)]),
-    ["Model cache hit rate", share(totals.hits, requests(totals)), requests(totals) ? `${totals.hits} of ${requests(totals)} since the start` : "no requests yet"],
+    hitRateTile(totals),
     ["Queued requests", totals.queued + totals.waiting, `${totals.queued} at workers, ${totals.waiting} at ${scope}`],
     ["Live workers", totals.lives.live ?? 0, make("span", { class: !isHealthy(totals.lives) && "bad" }, statusCounts(totals.lives) || "none has joined yet"), `${totals.busy} of ${totals.slots} slots in use`],
   ];
@@ -54,6 +54,14 @@ export function drawTotals({ totals, gateway_console: gatewayConsole }) {
 }
 
 const perSecond = (rate) => rate.toFixed(rate < 1 ? 2 : rate < 10 ? 1 : 0);
+
+/** Describe the requests that this page has seen in Grafana's window, or all since the start if it has seen none. */
+function hitRateTile(totals) {
+  const first = history[0].totals;
+  const isRecent = requests(totals) > requests(first) && totals.hits >= first.hits;
+  const [hits, all] = isRecent ? [totals.hits - first.hits, requests(totals) - requests(first)] : [totals.hits, requests(totals)];
+  return ["Model cache hit rate", share(hits, all), all ? `${hits} of ${isRecent ? `the last ${all}` : `${all} since the start`}` : "no requests yet"];
+}
 
 /** Describe the rate that this page has seen, because a scheduler keeps only totals. */
 function rateTile() {
@@ -72,7 +80,7 @@ function gatewayTiles(traffic) {
   const none = finished ? "not measured" : "no requests";
   return [
     ["Requests per second", perSecond(finished / window), `${finished} in ${window / 60} min at this gateway`],
-    ["Failed requests", failureShare(failed, finished), finished ? `${failed} of ${finished} failed` : none, ...mainReason],
+    ["Failed requests", failed || traffic.served ? failureShare(failed, finished) : "–", finished ? `${failed} of ${finished} failed` : none, ...mainReason],
     ["Time to first token", measured ? seconds(traffic.ttft_mean_s) : "–", measured ? `mean of ${measured}; p95 ${seconds(traffic.ttft_p95_s)}` : none],
     ["Token speed", tokenSeconds > 0 ? `${perSecond(1 / tokenSeconds)}/s` : "–", tokenSeconds > 0 ? "of one response" : none],
     ["Prompt cache hit rate", share(traffic.cached_tokens, prompts), prompts ? `of ${count(prompts)} tokens` : none],
@@ -89,6 +97,6 @@ function schedulerTiles(now, gatewayConsole) {
   const where = "the gateway's console";
   return [
     ["Rejection rate", failureShare(rejected, calls), calls ? `${rejected} of ${calls} rejected` : "no requests", window],
-    ["Time to first token", "–", "with the error rate, on ", gatewayConsole ? make("a", { href: gatewayConsole }, where) : where],
+    ["Time to first token", "–", "with the failed requests, on ", gatewayConsole ? make("a", { href: gatewayConsole }, where) : where],
   ];
 }

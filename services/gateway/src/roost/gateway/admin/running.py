@@ -36,8 +36,6 @@ class RunningRequests:
         for call in self._calls(request.request_id, request.filter) if request.request_id else ():
             if (interrupt := call[0].interrupt) is not None and not (request.without_key and holder_of(call[0].caller)):
                 ended.requests.append(_described(call))
-                for each in call:
-                    each.is_cancelled = True
                 interrupt(RequestCancelled())
                 get_logger().info("request_cancelled", request_id=request.request_id, key=ended.requests[-1].key)
         return ended

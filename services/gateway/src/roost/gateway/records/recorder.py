@@ -57,10 +57,13 @@ class EndedRun(NamedTuple):
 
 
 def joined_run(runs: Sequence[EndedRun]) -> EndedRun:
-    """Return the generations of one request as one. The first error cancels the other choices, and is the request's outcome."""
+    """Return the generations of one request as one. The first error cancels the other choices, and is the request's outcome.
+
+    A caller who stops one flowing choice has not given up on the others.
+    """
     if len(runs) == 1:
         return runs[0]
-    run = max(runs, key=lambda each: (each.outcome != "ok", each.outcome != "cancelled", each.outcome != GAVE_UP))
+    run = max(runs, key=lambda each: (each.outcome != "ok", each.outcome not in ("cancelled", GAVE_UP), each.outcome == "cancelled"))
     used = combined([each.used for each in runs], [each.prompt_index for each in runs])
     return run._replace(at=min(each.at for each in runs), used=used)
 

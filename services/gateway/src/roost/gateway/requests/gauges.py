@@ -42,6 +42,8 @@ async def _update(metrics: GatewayMetrics, generations: Generations, keys: KeyRi
         now = clock()
         paused = [each for each in generations.admission.running if each.retries_at > now and not each.is_background]
         metrics.queued.set(QueuedRequest(directory.listed_name(each.model) or OTHER, each.tenant, WaitPlace.RETRY) for each in paused)
+        stalled = [each for each in generations.admission.running if each.is_stalled(now)]
+        metrics.set_stalled(directory.listed_name(each.model) or OTHER for each in stalled)
         if recorder is not None:
             metrics.set_quotas(recorder.quota_shares())
         await asyncio.sleep(GAUGES_EVERY_S)

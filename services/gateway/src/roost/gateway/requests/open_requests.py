@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Self
 
 from roost.cluster.errors import RoostError, ServerStopping
-from roost.gateway.requests.request import NAME, interrupt_of_call
+from roost.gateway.requests.request import NAME, interrupt_of_call, is_call_interrupted
 from roost.service.rpc.interceptors import Behaviour, Context, WrappingInterceptor
 
 
@@ -25,6 +25,7 @@ class OpenRequest:
         self._requests.add(self)
         await self._timeout.__aenter__()
         interrupt_of_call.set(self.interrupt)
+        is_call_interrupted.set(lambda: self.error is not None)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -11,11 +11,10 @@ from typing import Final
 from roost.client import (
     CallTimedOut,
 )
-from roost.client.forwarding import Forward
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError
 from roost.console.snapshots import LAST_DECISIONS
-from roost.console.traffic import TrafficWindow
+from roost.console.traffic import NEITHER, TrafficWindow
 from roost.gateway.http.errors import ApiError
 from roost.gateway.metrics import GatewayMetrics, is_failure
 from roost.gateway.records.estimates import OutputRates
@@ -76,11 +75,11 @@ class RequestReporter:
     def _count_result(self, protocol: str, model: str, tenant: str, result: str) -> None:
         """Count a client's request, in the same way for the dashboards and the console."""
         self._metrics.record_result(protocol, model, tenant, result)
-        self.traffic.record_result(result if is_failure(result) else "ok", self._clock())
+        self.traffic.record_result(result if result == "ok" or is_failure(result) else NEITHER, self._clock())
 
     def record_first_token(self, served: ServedRequest) -> None:
         served.first_token_s = self._clock() - served.began_at
-        if not _is_whole(served):
+        if not served.is_whole:
             self._record_ttft(served, served.first_token_s)
 
     def _record_ttft(self, served: ServedRequest, seconds: float, *, is_answered: bool = True) -> None:
@@ -133,8 +132,8 @@ class RequestReporter:
         for replaced in served.replaces:
             at, used = min(at, replaced.at), after(replaced.used, used, is_ok=outcome == "ok")
         has_ended_prefill = used.decode_s > 0 or (outcome == "ok" and used.output_tokens <= 1)
-        is_prefill_seen = has_ended_prefill or (served.first_token_s >= 0 and not _is_whole(served))
-        if outcome == "ok" and served.tokens and _is_whole(served) and is_prefill_seen:
+        is_prefill_seen = has_ended_prefill or (served.first_token_s >= 0 and not served.is_whole)
+        if outcome == "ok" and served.tokens and served.is_whole and is_prefill_seen:
             self._record_ttft(served, used.queued_s + used.load_s + used.prefill_s)
         elif outcome in _UNANSWERED and served.ttft_s < 0:
             self._record_ttft(served, now - served.began_at, is_answered=False)
@@ -192,12 +191,6 @@ class RequestReporter:
             seconds=round(seconds, 4),
             result=result,
         )
-
-
-def _is_whole(served: ServedRequest) -> bool:
-    """Return whether a model server answers in one piece, which hides when its first token came."""
-    prompt = served.request.prompt
-    return isinstance(prompt, Forward) and not prompt.http.is_stream
 
 
 def early_result_of(error: RoostError | ApiError) -> str:

@@ -38,13 +38,16 @@ NAME: Final = "the gateway"
 WAITING: Final = "waiting"  # for a worker
 DEADLINE_ROUNDING: Final = 0.01  # gRPC rounds a timeout up to 3 digits
 TRANSIT_S: Final = 0.05  # that a request may take to get here, beyond what its cancel takes
-LONG_WAIT_S: Final = 10.0  # a caller who leaves later, with nothing, has given up
+LONG_WAIT_S: Final = 10.0  # a caller who leaves after this long without output has given up
+STALLED_S: Final = 30.0
 _QUOTED_OBJECT: Final = re.compile(r"""\{\s*["'].*""", re.DOTALL)  # and all that follows it
 _WAITS: Final = (WAITING, Phase.QUEUED.value, Phase.LOADING.value)
 
 GatewayEvent = Event | HttpChunk
 Interrupt = Callable[[RoostError], None]
 interrupt_of_call: ContextVar[Interrupt | None] = ContextVar("interrupt_of_call", default=None)  # ends the client's call with an error
+is_call_interrupted: ContextVar[Callable[[], bool]] = ContextVar("is_call_interrupted", default=lambda: False)
+is_call_joined: ContextVar[bool] = ContextVar("is_call_joined", default=False)  # as `GatewayRequest.is_joined`, for a whole call
 
 
 @value
@@ -109,7 +112,9 @@ class ServedRequest:
         self.replaces: list[EndedRun] = []  # failed generations of the same HTTP request
         self.first_token_s = -1.0
         self.ttft_s = -1.0  # earlier than that if the response is not streamed
-        self.is_cancelled = False  # by an operator or its owner, not by a disconnect
+        self._is_interrupted = is_call_interrupted.get()
+        self._is_joined = request.is_joined or is_call_joined.get()
+        self._output_at, self._tokens_seen = now, 0
         self.tokens = 0
         self.resumes = 0  # after a failure or a migration
         self.was_preempted = False  # that ended its last attempt
@@ -139,9 +144,25 @@ class ServedRequest:
         return now - self.began_at >= (1 - DEADLINE_ROUNDING) * timeout_s - TRANSIT_S
 
     def has_waited_in_vain(self, now: float) -> bool:
-        """Return whether its caller has waited long and received nothing. Background work is expected to wait."""
-        has_received = self.tokens > 0 and not self.request.is_joined
-        return now - self.began_at >= LONG_WAIT_S and not (has_received or self.is_background or self.is_cancelled)
+        """Return whether its caller has long received nothing. Background work is expected to wait."""
+        waited_s = now - self.began_at if self._is_joined else self._silence_s(now)
+        return waited_s >= LONG_WAIT_S and not (self.is_background or self._is_interrupted())
+
+    def is_stalled(self, now: float) -> bool:
+        """Return whether it has long had no token. Call it every second, which saves a clock read for each token."""
+        is_observed = self.is_waiting or not self.is_whole
+        return self._silence_s(now) >= STALLED_S and is_observed and not self.is_background
+
+    def _silence_s(self, now: float) -> float:
+        if self.tokens != self._tokens_seen:
+            self._output_at, self._tokens_seen = now, self.tokens
+        return now - self._output_at
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether a model server answers in one piece, which hides when its tokens come."""
+        prompt = self.request.prompt
+        return isinstance(prompt, Forward) and not prompt.http.is_stream
 
     def enter_phase(self, phase: str) -> None:
         self.phase, self._tokens_at_phase = phase, self.tokens
@@ -174,6 +195,7 @@ class ServedRequest:
         """Record the request's result and end its tracing span. Free the prompt, since this object is kept for the web console."""
         self.result = result
         self.request, self.interrupt = replace(self.request, prompt=""), None
+        self._is_interrupted = lambda: False  # which holds on to the call
         if self.inference_span is not None:
             self.inference_span.end("" if result == "ok" else result)
         if self._span is not None:

@@ -18,7 +18,7 @@ from roost.cluster.names import nearest_names
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
 from roost.gateway.http.errors import ApiError, rpc_error_of
 from roost.gateway.requests.generations import Generations
-from roost.gateway.requests.request import GatewayRequest
+from roost.gateway.requests.request import GatewayRequest, is_call_joined
 from roost.gateway.servicers.api_calls import ApiCalls, OpenCall
 from roost.gateway.servicers.triton_tensors import (
     SAMPLING,
@@ -160,8 +160,12 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
     async def _whole_response(
         self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None = None
     ) -> wire.ModelInferResponse:
-        async with aclosing(self._outputs(request, parsed, context, time_left_s)) as outputs:
-            pieces = [output async for output in outputs]
+        outside = is_call_joined.set(True)
+        try:
+            async with aclosing(self._outputs(request, parsed, context, time_left_s)) as outputs:
+                pieces = [output async for output in outputs]
+        finally:
+            is_call_joined.reset(outside)
         text = parsed.output_prefix + "".join(piece.text for piece in pieces)
         return text_response(request, parsed, pieces[-1]._replace(text=text, tokens=sum(piece.tokens for piece in pieces)))
 
