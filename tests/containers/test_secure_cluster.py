@@ -18,6 +18,7 @@ import pytest
 from hang_timeout import HANG_TIMEOUT_S
 from tiny_gguf import write_tiny_gguf
 
+from roost.cluster.reach import NO_ADDRESS
 from roost.service.tls import TlsFiles
 from tests.containers.stack import (
     BUILD_DEADLINE_S,
@@ -240,7 +241,8 @@ def test_a_second_project_joins_from_its_own_network_and_serves(secure_stack: St
         settings["ROOST_JOIN"] = first.execute("join-token", "create", service="enrolment").strip()
         del settings["ROOST_ADVERTISE_HOST"], settings["ROOST_NODE_ID"]
         second.start()
-        eventually(lambda: worker_that_answers() not in (None, "second") or None, what="a worker without an address")
+        assert eventually(worker_that_answers, what="a worker without an address") == "second"  # its volume has kept the name
+        assert NO_ADDRESS in second.compose("logs", "worker-1")
     except AssertionError as failure:
         failure.add_note(second.logs())
         raise

@@ -53,6 +53,7 @@ SKIPPED = {
     "roost database restore move.backup --database postgresql://roost:PASSWORD@HOST/roost --yes": POSTGRESQL,
     "roost init --database postgresql://roost:PASSWORD@HOST/roost": POSTGRESQL,
     "docker compose -f docker-compose.secure.yml -f docker-compose.gpu.yml up --build --detach --wait": DOCKER,
+    "roost pull hf:acme/chat-GGUF:Q4_K_M": "needs a hub with two revisions: the tests of `roost pull` have a stand-in",
     "roost doctor --gpu": GPU,
     "roost doctor --gpu --models models.toml --model chat": GPU,
     "roost serve examples/gpu.toml": GPU,

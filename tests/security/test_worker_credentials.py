@@ -48,7 +48,7 @@ def test_an_address_outside_the_workers_certificate_is_named_by_worker_gateway_a
         return "127.0.0.2" in text and "localhost, 127.0.0.1" in text
 
     cluster.start("coordinator", "--models=models.toml", *cluster.tls_flags("coordinator"))
-    cluster.start_worker("--host=127.0.0.2", *cluster.tls_flags("worker"))
+    cluster.start_worker("--host=127.0.0.2", "--front=grpc", *cluster.tls_flags("worker"))  # which cannot dial out
     wait_until(lambda: "coordinator_connected" in cluster.log("worker"))
     assert any("certificate_mismatch" in line and names_both(line) for line in cluster.log("worker").splitlines())
     complete = start_gateway(cluster, *cluster.tls_flags("gateway", "cluster"))

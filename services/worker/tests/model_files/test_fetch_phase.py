@@ -177,8 +177,9 @@ async def test_a_disk_that_fills_during_a_copy_fails_the_load_and_a_retry_succee
         staging = tmp_path / "w1/files" / file_in(tmp_path / "w0").parent.name / "a.fetching"
 
         def disk_usage(_):  # called just before the copy is written
-            staging.mkdir()
-            (staging / f"copy-{hashlib.sha256(CONTENT).hexdigest()}").symlink_to("/dev/full")
+            if not staging.exists():
+                staging.mkdir()
+                (staging / f"copy-{hashlib.sha256(CONTENT).hexdigest()}").symlink_to("/dev/full")
             return types.SimpleNamespace(free=10**12)
 
         with monkeypatch.context() as patch:

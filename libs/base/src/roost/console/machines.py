@@ -44,7 +44,7 @@ class Bar(TypedDict):
 
 
 class Member(TypedDict):
-    """One of a machine's workers."""
+    """One of a machine's workers. `budget` is its limit for all bars together, or 0 if the bars are the only limits."""
 
     name: str
     status: str
@@ -52,6 +52,7 @@ class Member(TypedDict):
     busy: int
     slots: int
     queued: int
+    budget: int
     problems: list[tuple[str, str]]
 
 
@@ -92,6 +93,7 @@ def _member(worker: ConsoleWorker) -> Member:
         busy=state.busy_slots,
         slots=state.slots,
         queued=state.queue_depth,
+        budget=state.memory_capacity_bytes if state.memory_capacity_bytes < sum(pool.capacity_bytes for pool in state.pools[1:]) else 0,
         problems=list(problems_of(state, worker.liveness)),
     )
 

@@ -37,9 +37,9 @@ function machineCard({ workers, bars }, labels, barPx) {
   return make("article", {}, make("div", { class: "workers" }, ...heads), ...notes, ...bars.map((bar) => device(bar, nameOf, barPx)));
 }
 
-function workerHead({ name, status, age_s: age, busy, slots, queued }) {
+function workerHead({ name, status, age_s: age, busy, slots, queued, budget }) {
   const isWell = ["live", "draining"].includes(status);
-  const load = status === "dead" ? [] : [`${busy} of ${slots} slots`, queued && `${queued} queued`];
+  const load = status === "dead" ? [] : [`${busy} of ${slots} slots`, queued && `${queued} queued`, budget && `at most ${size(budget)} in all`];
   const facts = [status, age > STALE_S && `last report ${seconds(age)} ago`, ...load].filter(Boolean).join(" · ");
   return make("div", {}, make("h3", {}, name), make("span", { class: isWell ? "none" : "bad" }, facts));
 }
@@ -55,7 +55,7 @@ function device({ name, device: product, capacity, used, other, utilization, blo
   const named = blocks.reduce((sum, { bytes }) => sum + bytes, 0);
   const whole = Math.max(1, capacity, used, named) + other;
   const part = (attributes, bytes, ...children) => styled(make("span", attributes, ...children), { width: `${(100 * bytes) / whole}%` });
-  const fits = (block) => (barPx * block.bytes) / whole >= CHARACTER_PX * (nameOf(block).length + 4); // with space for a count
+  const fits = (block) => (barPx * block.bytes) / whole >= CHARACTER_PX * (nameOf(block).length + 5); // with space for a count
   const attributesOf = (block) => ({ class: `replica ${block.state}${block.is_pinned ? " pinned" : ""}`, title: `${block.name}: ${wordsOf(block)}` });
   const textOf = (block) => [
     make("span", { class: "name" }, nameOf(block)),

@@ -60,7 +60,7 @@ function hitRateTile(totals) {
   const first = history[0].totals;
   const isRecent = requests(totals) > requests(first) && totals.hits >= first.hits;
   const [hits, all] = isRecent ? [totals.hits - first.hits, requests(totals) - requests(first)] : [totals.hits, requests(totals)];
-  return ["Model cache hit rate", share(hits, all), all ? `${hits} of ${isRecent ? `the last ${all}` : `${all} since the start`}` : "no requests yet"];
+  return ["Model cache hits", share(hits, all), all ? `${hits} of ${isRecent ? `the last ${all}` : `${all} since the start`}` : "no requests yet"];
 }
 
 /** Describe the rate that this page has seen, because a scheduler keeps only totals. */
@@ -68,7 +68,7 @@ function rateTile() {
   const recent = history.slice(-RECENT - 1);
   const [from, to] = [recent[0], recent.at(-1)];
   const rate = Math.max(0, requests(to.totals) - requests(from.totals)) / (to.at - from.at);
-  return ["Requests per second", to.at > from.at ? perSecond(rate) : "–", sparkline(rates())];
+  return ["Request rate", to.at > from.at ? `${perSecond(rate)}/s` : "–", sparkline(rates())];
 }
 
 /** Describe what a gateway has measured. The definitions and the window are those of the first row in Grafana. */
@@ -79,11 +79,11 @@ function gatewayTiles(traffic) {
   const mainReason = failed ? [make("span", { class: "bad", title: reasons.join(", ") }, reasons[0], reasons.length > 1 ? ", …" : "")] : [];
   const none = finished ? "not measured" : "no requests";
   return [
-    ["Requests per second", perSecond(finished / window), `${finished} in ${window / 60} min at this gateway`],
+    ["Request rate", `${perSecond(finished / window)}/s`, `${finished} in ${window / 60} min at this gateway`],
     ["Failed requests", failed || traffic.served ? failureShare(failed, finished) : "–", finished ? `${failed} of ${finished} failed` : none, ...mainReason],
-    ["Time to first token", measured ? seconds(traffic.ttft_mean_s) : "–", measured ? `mean of ${measured}; p95 ${seconds(traffic.ttft_p95_s)}` : none],
+    ["Time to first token", measured ? seconds(traffic.ttft_mean_s) : "–", measured ? `mean of ${measured}` : none, make("span", {}, measured ? `p95 ${seconds(traffic.ttft_p95_s)}` : "")],
     ["Token speed", tokenSeconds > 0 ? `${perSecond(1 / tokenSeconds)}/s` : "–", tokenSeconds > 0 ? "of one response" : none],
-    ["Prompt cache hit rate", share(traffic.cached_tokens, prompts), prompts ? `of ${count(prompts)} tokens` : none],
+    ["Prompt cache hits", share(traffic.cached_tokens, prompts), prompts ? `of ${count(prompts)} tokens` : none],
   ];
 }
 
