@@ -290,6 +290,7 @@ services:
       - --enable-feature=exemplar-storage # links gateway metrics to traces
       - --log.level=warn
       - --web.cors.origin=none
+      - --web.external-url=http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090} # for the links in alerts
     volumes:
       - ./deploy/prometheus:/etc/prometheus:ro
       - ./deploy/docker/workers/targets-${ROOST_WORKERS:-3}.yml:/etc/workers.yml:ro

@@ -126,3 +126,4 @@ services:
       - --enable-feature=exemplar-storage
       - --log.level=warn
       - --web.cors.origin=none
+      - --web.external-url=http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}

@@ -157,6 +157,7 @@ services:
       - --enable-feature=exemplar-storage
       - --log.level=warn
       - --web.cors.origin=none
+      - --web.external-url=http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}
 
 volumes:
   etcd-1:

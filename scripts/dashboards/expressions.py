@@ -50,7 +50,8 @@ def _new(series: str, over: str) -> str:
     A missed scrape makes no series new, and neither does the first scrape of a process that has long been running.
     """
     is_watched = f"roost_build_info offset {over} or process_start_time_seconds > time() - 600"
-    return f"(({series} unless last_over_time({series}[10m] offset {over})) and on ({', '.join(TARGET)}) ({is_watched}))"
+    unbroken = f"last_over_time({series}[{over}]) and resets({series}[{over}]) == 0"  # `increase` handles a restart
+    return f"(({unbroken} unless last_over_time({series}[10m] offset {over})) and on ({', '.join(TARGET)}) ({is_watched}))"
 
 
 def nonzero_rate(counter: str, *by: str, where: str = "", filters: str = FILTERS) -> str:
