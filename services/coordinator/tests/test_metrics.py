@@ -135,6 +135,8 @@ roost_decisions_compared_total{result="unanswered"} 1.0
 # TYPE roost_cluster_gpus gauge
 roost_cluster_gpus 0.0
 # TYPE roost_cluster_gpu_bytes gauge
+# TYPE roost_worker_problem gauge
+roost_worker_problem{model="",problem="suspect",worker="worker-2"} 1.0
 # TYPE roost_commands_total counter
 roost_commands_total{command="load_model",result="ok"} 1.0
 roost_commands_total{command="drain",result="worker_unreachable"} 1.0

@@ -53,6 +53,11 @@ class Member:
         )
         assert not self.user.receipt().refusals
 
+    async def give_turn(self, name):
+        """Return once the worker has taken the turn, for which it first asks for its peers."""
+        self.user.begin_change(name)
+        await next(task for task in asyncio.all_tasks() if task.get_name() == f"turn of {name}")
+
     def stages(self):
         return {each.model: each.stage for each in self.user.receipt().changes}
 
@@ -113,7 +118,7 @@ async def test_a_replica_keeps_its_turn_until_it_is_back_after_a_failed_change(t
         await member.ask("a")
         member.engine.hold_loads()
         await member.send(a=member.file("a", options=BROKEN))
-        member.user.begin_change("a")
+        await member.give_turn("a")
         await member.until(lambda: member.engine.loads["a"] == 2)
         await member.send(a=member.file("a", options=options))
         assert member.stages()["a"] != WAITING
@@ -127,7 +132,7 @@ async def test_a_change_that_is_undone_during_the_close_leaves_the_model_loaded(
         await member.ask("a")
         member.engine.close_s = 0.3
         await member.send(a=member.file("a", options={"threads": 2}))
-        member.user.begin_change("a")
+        await member.give_turn("a")
         await member.send(a=member.file("a"))
         await member.until(lambda: member.engine.loads["a"] == 2)
 
@@ -138,7 +143,7 @@ async def test_an_unexpected_error_of_a_download_fails_only_the_change(tmp_path,
         before = await member.ask("a")
         monkeypatch.setattr(ModelStore, "fetch", lambda *_: 1 / 0)
         await member.send(a={"source": "hf:org/repo/a.gguf"})
-        member.user.begin_change("a")
+        await member.give_turn("a")
         await member.until(lambda: member.stages() == {"a": FAILED})
         assert await member.ask("a") == before
 
@@ -149,10 +154,10 @@ async def test_a_quantized_model_returns_to_its_settings_although_their_source_w
         await member.send(a=member.file("a"), q={"source": "quantize:a:Q8_0", "size": "5MB"})
         before = await member.ask("q")
         await member.send(q=member.file("q", options=BROKEN))
-        member.user.begin_change("q")
+        await member.give_turn("q")
         assert (await member.ask("q")).source == before.source
         await member.send(q=member.file("q"))
-        member.user.begin_change("q")
+        await member.give_turn("q")
         await member.until(lambda: "a" not in member.runtime.core.catalogue)
 
 
@@ -163,7 +168,7 @@ async def test_a_quantized_model_follows_a_source_whose_change_had_to_wait(tmp_p
         await member.send(a=member.file("a"), q=quantized)
         await asyncio.gather(member.ask("a"), member.ask("q"))
         await member.send(a=member.file("b"), q=quantized)
-        member.user.begin_change("a")
+        await member.give_turn("a")
         await member.ask("q")
         assert member.engine.loads["q"] == 2
 

@@ -43,7 +43,7 @@ class Bar(TypedDict):
     more: int
 
 
-class Member(TypedDict):
+class PicturedWorker(TypedDict):
     """One of a machine's workers. `budget` is its limit for all bars together, or 0 if the bars are the only limits."""
 
     name: str
@@ -56,10 +56,10 @@ class Member(TypedDict):
     problems: list[tuple[str, str]]
 
 
-class Machine(TypedDict):
+class PicturedMachine(TypedDict):
     """One worker, or several that share their RAM."""
 
-    workers: list[Member]
+    workers: list[PicturedWorker]
     bars: list[Bar]
 
 
@@ -68,13 +68,13 @@ class _Replica(NamedTuple):
     footprint: Footprint | None
 
 
-def machines_of(workers: Iterable[ConsoleWorker]) -> list[Machine]:
+def machines_of(workers: Iterable[ConsoleWorker]) -> list[PicturedMachine]:
     """Group workers by machine, in their order."""
     groups: dict[tuple[str, str], list[ConsoleWorker]] = {}
     for worker in workers:
         state = worker.state
         groups.setdefault((state.shared_ram_id, "" if state.shared_ram_id else state.node_id), []).append(worker)
-    return [Machine(workers=[_member(each) for each in group], bars=_bars(group)) for group in groups.values()]
+    return [PicturedMachine(workers=[_described(each) for each in group], bars=_bars(group)) for group in groups.values()]
 
 
 def status_label(worker: ConsoleWorker) -> str:
@@ -84,9 +84,9 @@ def status_label(worker: ConsoleWorker) -> str:
     return status_of(worker.liveness.value, worker.state.reach)
 
 
-def _member(worker: ConsoleWorker) -> Member:
+def _described(worker: ConsoleWorker) -> PicturedWorker:
     state = worker.state
-    return Member(
+    return PicturedWorker(
         name=state.node_id,
         status=status_label(worker),
         age_s=round(worker.age_s, 1),
