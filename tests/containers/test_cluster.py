@@ -49,6 +49,11 @@ CONSOLE = "ROOST_GATEWAY_CONSOLE_PORT"
 KEYS = "/console/admin/keys"
 
 
+def shipped_query_for_a_dead_gateway() -> str:
+    [query] = [query for query in queries_of("overview") if query.startswith("-1 *")]
+    return query
+
+
 def recorded_series() -> list[str]:
     return re.findall(r"- record: (\S+)", (WORKSPACE / "deploy/prometheus/rules/recording.rules.yml").read_text())
 
@@ -229,6 +234,7 @@ def test_a_migrated_stream_resumes_from_the_previous_workers_kv_cache(stack: Sta
 def test_with_a_migration_a_crash_and_load_every_panel_and_rule_has_data_and_nothing_fails(stack: Stack) -> None:
     load_between_scrapes(stack)
     missing = {query: title for query, title in queries_of(*DASHBOARDS).items() if title not in MAY_BE_EMPTY}
+    del missing[shipped_query_for_a_dead_gateway()]
     rules = set(recorded_series())
 
     def all_have_data() -> bool | None:
