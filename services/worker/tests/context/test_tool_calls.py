@@ -154,15 +154,31 @@ async def test_a_call_that_begins_beside_a_short_request_gets_a_larger_cache_onc
 
 
 @needs_meter
-@pytest.mark.parametrize("is_outdated", [False, True])
-async def test_text_gives_way_to_an_urgent_prompt_unless_its_server_must_finish_it(tmp_path, meter, is_outdated):
+async def test_text_gives_way_to_an_urgent_prompt(tmp_path, meter):
+    async with serving(tmp_path, ["Start", *FILE], keys="limits.context_tokens = 4096") as running:
+        await running.runtime.load("m")
+        running.runtime.core.times.set_load_s("m", 1e6)  # so that waiting never earns a larger cache
+        meter.set_pace(0.05)
+        text, short = Chat(running, "x" * 2000, max_tokens=32_000), Chat(running, max_tokens=500)
+        await eventually(lambda: text.body and short.body)
+        await Chat(running, "y" * 2000, level=5, max_tokens=1).task
+        assert not short.task.done()
+        assert not text.task.done()
+        meter.set_pace(0)
+        assert (await text.answer())[1] == "Start" + "".join(FILE)
+        await short.task
+
+
+@needs_meter
+async def test_text_does_not_give_way_on_a_server_whose_settings_have_changed(tmp_path, meter):
+    """The text runs alone. Beside another request, their margins could fill the cache, which pauses it too."""
     async with serving(tmp_path, ["Start", *FILE], keys="limits.context_tokens = 4096") as running:
         await running.runtime.load("m")
         core = running.runtime.core
         core.times.set_load_s("m", 1e6)  # so that waiting never earns a larger cache
         meter.set_pace(0.05)
-        text, short = Chat(running, "x" * 2000, max_tokens=32_000), Chat(running, max_tokens=500)
-        await eventually(lambda: text.body and short.body)
+        text = Chat(running, "x" * 2000, max_tokens=32_000)
+        await eventually(lambda: text.body)
         wait = core.slots.waits.wait
 
         def wait_while_the_settings_change(job, **how):
@@ -170,13 +186,10 @@ async def test_text_gives_way_to_an_urgent_prompt_unless_its_server_must_finish_
             wait(job, **how)
             meter.set_pace(0)
 
-        if is_outdated:
-            core.slots.waits.wait = wait_while_the_settings_change
+        core.slots.waits.wait = wait_while_the_settings_change
         await Chat(running, "y" * 2000, level=5, max_tokens=1).task
-        assert short.task.done() == text.task.done() == is_outdated
-        meter.set_pace(0)
+        assert FILE[-1].encode() in text.body
         assert (await text.answer())[1] == "Start" + "".join(FILE)
-        await short.task
 
 
 async def test_an_unstreamed_completion_has_the_ids_of_split_characters(tmp_path):
