@@ -240,8 +240,11 @@ def test_a_change_does_not_restart_the_last_replica_during_another_workers_rollo
     wait_until(lambda: "changed=['chat']" in pods.log("w-0"))
     pods.worker("w-1")
     wait_until(lambda: pods.state_of("w-1")["readiness"] == "blocked")
-    assert "model_unloaded" not in pods.log("w-0")
+    (pods.folder / "w-1/hold").touch()
     pods.write_models("better")
+    wait_until(lambda: pods.state_of("w-1")["models"] and pods.log("w-0").count("changed=['chat']") == 2)
+    assert "model_unloaded" not in pods.log("w-0")
+    (pods.folder / "w-1/hold").unlink()
     wait_until(lambda: pods.starts("w-0") == pods.starts("w-1") == ["good", "better"])
 
 

@@ -101,6 +101,7 @@ FULL = WorkerState(
     gpu_state="lost",
     readiness="blocked",
     readiness_problem="it fails",
+    owed_models="a\nb",
     reach="relay",
     reach_problem="refused",
     gpu_names="card",
@@ -226,7 +227,7 @@ def test_the_example_sets_every_field():
         (through_protobuf, BOUNDS),
         (through_a_delta, BOUNDS),
         (through_a_recording, set()),
-        (through_gossip, BOUNDS | PER_REQUEST | {"reach", "reach_problem", "readiness_problem"}),
+        (through_gossip, BOUNDS | PER_REQUEST | {"reach", "reach_problem", "readiness_problem", "owed_models"}),
     ],
 )
 def test_every_field_arrives_unless_it_is_left_out_on_purpose(encoding, left_out):

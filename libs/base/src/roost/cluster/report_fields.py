@@ -50,6 +50,7 @@ SCALAR_FIELDS: Final = (
     ScalarField("reach_problem"),
     ScalarField("readiness", is_gossiped=True),
     ScalarField("readiness_problem"),
+    ScalarField("owed_models"),
 )
 WIRE_NAMES: Final = {each.name: each.wire_name or each.name for each in SCALAR_FIELDS}
 GOSSIPED: Final = tuple(each.name for each in SCALAR_FIELDS if each.is_gossiped)

@@ -374,6 +374,7 @@ class WorkerState:
     reach_problem: str = ""
     readiness: str = ""  # see `roost.cluster.readiness`
     readiness_problem: str = ""
+    owed_models: str = ""  # whose replicas it has yet to restore in a rollout, one to a line
 
     def __post_init__(self) -> None:
         check_worker_name(self.node_id)
@@ -398,7 +399,7 @@ class WorkerState:
         _check_ram_id(self.shared_ram_id)
         check_gpu_status(self.gpu_state, self.gpu_names, self.gpu_problem)
         check_reach(self.reach, self.reach_problem)
-        check_readiness(self.readiness, self.readiness_problem)
+        check_readiness(self.readiness, self.readiness_problem, self.owed_models)
 
     def changes_from(self, before: WorkerState) -> ReportDelta | None:
         """Return which models changed between the worker's earlier report `before` and this one, or None if that is unknown."""

@@ -231,6 +231,7 @@ class WorkerLoadReport(_message.Message):
     REACH_PROBLEM_FIELD_NUMBER: _builtins.int
     READINESS_FIELD_NUMBER: _builtins.int
     READINESS_PROBLEM_FIELD_NUMBER: _builtins.int
+    OWED_MODELS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The worker's name, unique in the cluster: 1-64 of [A-Za-z0-9._-]."""
     queue_depth: _builtins.int
@@ -297,6 +298,8 @@ class WorkerLoadReport(_message.Message):
     """
     readiness_problem: _builtins.str
     """Why it is blocked, up to 400 characters. Empty: it is not, or the report has come by gossip."""
+    owed_models: _builtins.str
+    """The models whose replicas it has yet to restore, one to a line. Empty: none, or the report has come by gossip."""
     @_builtins.property
     def loaded_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the models that are ready, each once. Empty: nothing is warm."""
@@ -402,10 +405,11 @@ class WorkerLoadReport(_message.Message):
         reach_problem: _builtins.str = ...,
         readiness: _builtins.str = ...,
         readiness_problem: _builtins.str = ...,
+        owed_models: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cache", b"cache", "catalogue", b"catalogue", "storage", b"storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "base_sequence", b"base_sequence", "busy_slots", b"busy_slots", "cache", b"cache", "catalogue", b"catalogue", "conversations", b"conversations", "copy_bytes_per_s", b"copy_bytes_per_s", "draining", b"draining", "epoch", b"epoch", "failing", b"failing", "gpu_names", b"gpu_names", "gpu_problem", b"gpu_problem", "gpu_source", b"gpu_source", "gpu_state", b"gpu_state", "gpu_utilization", b"gpu_utilization", "http_address", b"http_address", "loaded_models", b"loaded_models", "memory_capacity_bytes", b"memory_capacity_bytes", "memory_used_bytes", b"memory_used_bytes", "models", b"models", "node_id", b"node_id", "outcomes", b"outcomes", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "queue_by_priority", b"queue_by_priority", "queue_depth", b"queue_depth", "reach", b"reach", "reach_problem", b"reach_problem", "readiness", b"readiness", "readiness_problem", b"readiness_problem", "removed_conversations", b"removed_conversations", "removed_models", b"removed_models", "removed_timings", b"removed_timings", "reports_conversations", b"reports_conversations", "sequence", b"sequence", "shared_ram_bytes", b"shared_ram_bytes", "shared_ram_id", b"shared_ram_id", "slots", b"slots", "storage", b"storage", "timestamp", b"timestamp", "timings", b"timings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "base_sequence", b"base_sequence", "busy_slots", b"busy_slots", "cache", b"cache", "catalogue", b"catalogue", "conversations", b"conversations", "copy_bytes_per_s", b"copy_bytes_per_s", "draining", b"draining", "epoch", b"epoch", "failing", b"failing", "gpu_names", b"gpu_names", "gpu_problem", b"gpu_problem", "gpu_source", b"gpu_source", "gpu_state", b"gpu_state", "gpu_utilization", b"gpu_utilization", "http_address", b"http_address", "loaded_models", b"loaded_models", "memory_capacity_bytes", b"memory_capacity_bytes", "memory_used_bytes", b"memory_used_bytes", "models", b"models", "node_id", b"node_id", "outcomes", b"outcomes", "owed_models", b"owed_models", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "queue_by_priority", b"queue_by_priority", "queue_depth", b"queue_depth", "reach", b"reach", "reach_problem", b"reach_problem", "readiness", b"readiness", "readiness_problem", b"readiness_problem", "removed_conversations", b"removed_conversations", "removed_models", b"removed_models", "removed_timings", b"removed_timings", "reports_conversations", b"reports_conversations", "sequence", b"sequence", "shared_ram_bytes", b"shared_ram_bytes", "shared_ram_id", b"shared_ram_id", "slots", b"slots", "storage", b"storage", "timestamp", b"timestamp", "timings", b"timings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,8 +12,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from roost.cluster.models.replica_names import model_of
-from roost.cluster.readiness import LEAVING, READY, RESTORING, pool_of
+from roost.cluster.readiness import LEAVING, READY, pool_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1.coordinator_pb2 import ReplaceReplicasRequest
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
@@ -69,8 +68,7 @@ async def wait_for_rollout(model: str, stands_in_for: Mapping[str, tuple[str, fl
 
 
 def _holds_or_owes(report: WorkerLoadReport, model: str) -> bool:
-    names = {each.name for each in report.models} | {model_of(each.name) for each in report.failing}
-    return report.readiness == RESTORING or model in names
+    return any(each.name == model for each in report.models) or model in report.owed_models.split("\n")
 
 
 async def replace_replicas(

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from roost.cluster.gpu_status import GpuStatus
+from roost.cluster.readiness import MAX_OWED_MODELS
 from roost.cluster.worker_state import DecisionOutcome, ModelFailure, WorkerState
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.worker_core import WorkerCore
@@ -48,9 +49,9 @@ class Reporter:
         """Set what the following reports say about the worker's GPUs."""
         self._reports.gpu_status = status
 
-    def set_readiness(self, readiness: str, problem: str) -> None:
+    def set_readiness(self, readiness: str, problem: str, owed_models: Collection[str]) -> None:
         """Set what the following reports say about the worker's part in a rollout."""
-        self._reports.readiness = readiness, problem
+        self._reports.readiness = readiness, problem, "\n".join(sorted(owed_models)[:MAX_OWED_MODELS])
 
     @property
     def epoch(self) -> int:

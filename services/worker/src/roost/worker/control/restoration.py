@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from roost.cluster.errors import NoCapacity, RoostError, WorkerDraining
@@ -33,6 +33,7 @@ PLAN_S: Final = 10.0  # for a scheduler to begin the load that a minimum needs
 MIN_RETRY_S: Final = 10.0
 
 ListPeers = Callable[[], Awaitable[Mapping[str, WorkerLoadReport]]]
+OnChange = Callable[[str, str, Collection[str]], None]  # takes the readiness, its problem and the owed models
 
 log = get_logger()
 
@@ -44,11 +45,9 @@ def ready_count(report: WorkerLoadReport, model: str) -> int:
 
 
 class Restoration:
-    """Has the worker's `readiness`. `on_change` gets it and its problem. `problems` says why each failed replica blocks the rollout."""
+    """Has the worker's `readiness`. `problems` says why each failed replica blocks the rollout."""
 
-    def __init__(
-        self, runtime: Runtime, file: CatalogueFile, former: FormerReplicas, list_peers: ListPeers, on_change: Callable[[str, str], None]
-    ) -> None:
+    def __init__(self, runtime: Runtime, file: CatalogueFile, former: FormerReplicas, list_peers: ListPeers, on_change: OnChange) -> None:
         self.readiness = READY
         self.problems: dict[str, str] = {}
         self._runtime = runtime
@@ -76,7 +75,7 @@ class Restoration:
     def leave(self) -> None:
         """Report that the worker is about to stop in a rollout."""
         self.readiness = LEAVING
-        self._on_change(LEAVING, "")
+        self._on_change(LEAVING, "", self._owed_models())
 
     def save(self, changing: Iterable[str]) -> None:
         """Record the replicas that the next process is to load: those that have worked, such as the models `changing`, and those owed."""
@@ -99,7 +98,11 @@ class Restoration:
         if self.problems:
             self.readiness = BLOCKED
         problem = "; ".join([why if model_of(name) in why else f"{model_of(name)}: {why}" for name, why in sorted(self.problems.items())])
-        self._on_change(self.readiness, without_secrets(problem).encode("utf-8", "replace").decode()[:MAX_PROBLEM])
+        problem = without_secrets(problem).encode("utf-8", "replace").decode()
+        self._on_change(self.readiness, problem[:MAX_PROBLEM], self._owed_models())
+
+    def _owed_models(self) -> set[str]:
+        return set(map(model_of, self._owed))
 
     def _set_problem(self, replica: str, why: str) -> None:
         if why and replica not in self.problems:

@@ -97,6 +97,7 @@ class ServerOwnership:
             _dial_and_list(each, query) for each in self._schedulers
         ]
         live = [each.report for listed in await asyncio.gather(*lists) for each in listed if each.liveness not in left_out]
+        live.reverse()  # so that a coordinator's report prevails, since gossip leaves fields out
         return {each.node_id: each for each in live if (each.peer_address or each.address) and each.node_id != self._settings.name}
 
     async def run(self, links: Sequence[SchedulerLink], address: str) -> None:
@@ -110,11 +111,11 @@ class ServerOwnership:
                 self._has_new_server.clear()
                 await self._has_new_server.wait()
             self._has_new_server.clear()
-            channels = _channels(links)
+            channels = set(_channels(links))
             await self._check(channels, await locate_worker(self._settings.peer_address or address))
             now = time.monotonic()
             due_at = now + min(tracked.election.next_check_s(now) for tracked in self._tracked.values())
-            while time.monotonic() < due_at and not self._has_new_server.is_set() and _channels(links) <= channels:  # noqa: ASYNC110
+            while time.monotonic() < due_at and not self._has_new_server.is_set() and channels.issuperset(_channels(links)):  # noqa: ASYNC110
                 await asyncio.sleep(LINK_POLL_S)
 
     async def _check(self, channels: Iterable[grpc.aio.Channel], here: WorkerLocation) -> None:
@@ -170,8 +171,8 @@ class ServerOwnership:
         return {each.server: WorkerClaim(name, now - each.held_s, each.since, each.confirmed) for each in state.server_claims}
 
 
-def _channels(links: Sequence[SchedulerLink]) -> set[grpc.aio.Channel]:
-    return {channel for link in links if (channel := link.channel) is not None}
+def _channels(links: Sequence[SchedulerLink]) -> list[grpc.aio.Channel]:
+    return [channel for link in links if (channel := link.channel) is not None]
 
 
 async def _dial_and_list(scheduler: ReportPeer, query: StateQuery = EVERYTHING) -> Sequence[scheduler_pb2.WorkerView]:

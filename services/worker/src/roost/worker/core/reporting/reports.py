@@ -41,7 +41,7 @@ class ReportBuilder:
     def __init__(self, core: WorkerCore, *, epoch: int, http_address: str = "", peer_address: str = "") -> None:
         self.address = ""
         self.gpu_status = GpuStatus()
-        self.readiness = "", ""  # and its problem
+        self.readiness = "", "", ""  # with its problem and the owed models
         self._http_address = http_address
         self._peer_address = peer_address
         self._core = core
