@@ -12,6 +12,7 @@ from hub_folders import write_folder
 from tiny_gguf import write_tiny_gguf
 
 from roost.cli.catalogue_text import build_entry, with_models, without_model
+from roost.cli.doctor.probes import _check_catalogue
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
 from roost.cluster.errors import InvalidField, UnknownModel
 
@@ -94,6 +95,38 @@ async def test_a_new_entry_of_a_reasoning_model_gets_its_parser(tmp_path, roost,
     added = await roost("models", "add", "m", "--preset", "vllm", "--source", f"path:{source}", "--models", str(file), *args)
     assert tomllib.loads(file.read_text())["models"]["m"].get("args") == expected
     assert ("--reasoning-parser qwen3" in added.err) == bool(expected and not args)
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        (("--", "--port", "8000"), "--port"),
+        (("--", "--port=8000"), "--port"),
+        (("--", "--dtype float32"), "--dtype"),
+        (("--", "--served_model_name", "other"), "--served-model-name"),
+        (("--", "--api-key", "secret"), "--api-key"),
+        (("--set", "options.program=/no/vllm"), "/no/vllm"),
+        (("--set", "size=2MB"), "weights"),
+        (("--set", "options.port=8000", "--", "--port", "8000", "--served-model-name", "m"), ""),
+        (("--set", "size=1GB", "--", "--hf-overrides", '{"a": 1}', '--hf-overrides={"a": 1}', "--api-key", "{key}"), ""),
+    ],
+)
+async def test_add_and_doctor_warn_of_an_entry_whose_server_will_not_work(tmp_path, monkeypatch, roost, words, named):
+    monkeypatch.chdir(tmp_path)
+    write_folder(tmp_path / "weights", 0.005)
+    added = await roost("models", "add", "m", "--preset", "vllm", "--source", "path:weights", *words)
+    found = " ".join(each.problem for each in _check_catalogue(tmp_path / "models.toml"))
+    assert added.code == 0
+    for text in (added.err, found):
+        assert named in text if named else not text
+        assert "secret" not in text
+
+
+@pytest.mark.parametrize(("words", "hint"), [(("--source", "org/repo"), "hf:org/repo"), (("--dtype", "half"), "`--`")])
+async def test_a_usual_mistake_in_adding_a_model_gets_its_correction(tmp_path, roost, words, hint):
+    added = await roost("models", "add", "m", "--preset", "vllm", "--models", str(tmp_path / "models.toml"), *words)
+    assert added.code != 0
+    assert hint in added.err
 
 
 async def test_models_are_added_and_removed_through_a_symlink(tmp_path: Path, roost: Roost) -> None:

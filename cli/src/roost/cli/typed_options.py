@@ -32,6 +32,18 @@ class TypedCommand(TyperCommand):
         _adapt(self)
 
 
+class ServerArgumentsCommand(TyperCommand):
+    """A subcommand that passes what follows `--` to a model server, and says so when it meets an unknown option."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except typer.TyperException as error:
+            if type(error).__name__ == "NoSuchOption":  # Typer does not export that class
+                error.message += ". If it is for the model's server, put it after `--`"
+            raise
+
+
 def _adapt(command: TyperCommand | TyperGroup) -> None:
     command.context_settings = {**command.context_settings, "token_normalize_func": _option_name}
     for parameter in command.params:

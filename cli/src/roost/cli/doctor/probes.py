@@ -32,6 +32,7 @@ from roost.cli.doctor.findings import (
     warning,
 )
 from roost.cli.doctor.monitoring import GRAFANA_TOKEN_VARIABLE, check_grafana, check_prometheus
+from roost.cli.entry_warnings import server_warnings
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState, ModelForecast, WorkerSnapshot
 from roost.client.transport.targets import parse_schedulers, parse_target
@@ -258,6 +259,8 @@ def _check_catalogue(path: Path | None) -> Iterator[Finding]:
             f"{file} is not served: it lies more than {MAX_DEPTH} folders deep", "move it up, or link to its folder from higher up"
         )
     for spec in catalogue:
+        for why in server_warnings(spec):
+            yield warning(f"{path}: {why}", "correct that entry, unless its workers run elsewhere")
         kind, _, where = spec.source.partition(":")
         file = Path(where).expanduser()
         if kind == "path" and file.is_absolute() and not file.exists():

@@ -7,8 +7,6 @@ import os
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -26,6 +24,7 @@ from roost.cli.catalogue_text import (
     without_model,
 )
 from roost.cli.connection import Connection, calls_cluster
+from roost.cli.entry_warnings import gguf_warnings, server_warnings
 from roost.cli.exits import ExitCode
 from roost.cli.extras import missing_extra
 from roost.cli.llama_swap.convert import ImportedConfig, ImportHost, convert
@@ -39,18 +38,18 @@ from roost.cli.storage.model_files import HOW_TO_FREE, USUAL_CATALOGUE, delete_f
 from roost.cli.subcommands.cluster_entries import show_warnings
 from roost.cli.subcommands.cluster_models import add_to_cluster, remove_from_cluster, set_, show
 from roost.cli.subcommands.records import history
+from roost.cli.typed_options import ServerArgumentsCommand
 from roost.cluster.config_entries import GROUP, MODEL
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
-from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.models.aliases import aliases_meant
+from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.listing import listed
 from roost.cluster.models.sources import is_fetched
 from roost.cluster.models.toml_entries import size_warnings
 from roost.cluster.names import printable
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
 from roost.service.files import SHARED, make_folder
-from roost.service.gguf.header import BadGguf, read_shape
 from roost.worker.engines.command.presets import PRESETS
 
 Source = Annotated[
@@ -84,7 +83,7 @@ def register(app: typer.Typer) -> None:
         "roost models add qwen --preset vllm --source hf:Qwen/Qwen3-8B -- --enforce-eager",
         "roost models add own --set size=2GB -- my-server --port {port}",
     )
-    group.command(name="add", epilog=add_examples)(add)
+    group.command(name="add", cls=ServerArgumentsCommand, epilog=add_examples)(add)
     group.command(name="import", epilog=examples("roost models import config.yaml --dry-run", "roost models import config.yaml"))(import_)
     group.command(name="remove", epilog=examples("roost models remove chat", "roost models remove chat --models my.toml"))(remove)
     group.command(name="set", epilog=examples("roost models set chat limits.parallel=8 min_copies=1", "roost models set chat min_copies="))(
@@ -179,9 +178,9 @@ def add(
         text = _read(file) if _resolve(file).exists() else ""
         changed = with_models(text, str(file), {name: entry}, "groups" if member else "models")
         _write(file, changed)
-        show_warnings(size_warnings(name, entry))
-        if str(entry.get("source", "")).startswith("path:"):
-            show_warnings(_file_warnings(catalogue_of(changed, str(file)).get(name)))
+        show_warnings(size_warnings(name, entry) + argument_warnings(name, entry))
+        if name in (catalogue := catalogue_of(changed, str(file))):
+            show_warnings([*server_warnings(catalogue.get(name)), *gguf_warnings(catalogue.get(name))])
         print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Serve it with: roost serve {file}")
         _show_note(note)
         print("Only processes that read this file serve it. To add a model to all workers of a running cluster, use --cluster.")
@@ -194,25 +193,11 @@ def _show_note(note: str) -> None:
         print_stderr(note)
 
 
-def _file_warnings(spec: ModelSpec) -> Iterator[str]:
-    """Yield why an entry could not load its GGUF file, if that is on this machine."""
-    path = Path(os.path.expanduser(spec.source.removeprefix("path:")))  # noqa: PTH111  # Path's raises for an unknown user
-    if not spec.has_file or spec.base or not path.is_absolute() or missing_extra("roost.worker"):
-        return
-    from roost.worker.model_files.store.validation import why_file_unsupported  # noqa: PLC0415 - needs the worker's extra
-
-    with suppress(BadGguf, OSError):
-        header = read_shape(path)
-        if spec.context_tokens == DEFAULT_CONTEXT_TOKENS:  # a worker caps the default
-            spec = replace(spec, context_tokens=min(spec.context_tokens, header.get_int("context_length") or spec.context_tokens))
-        if why := why_file_unsupported(spec, header):
-            yield f"{spec.name} cannot load: {path} {why}"
-
-
 def _relative_file(source: str) -> Path | None:
-    """Return the absolute path of a source that names a file relative to the current folder."""
+    """Return the absolute path of a source that names a file, or a folder of weights, relative to the current folder."""
     path = Path(source.removeprefix("path:"))
-    return path.absolute() if not path.is_absolute() and os.path.isfile(path) else None  # noqa: PTH113  # never raises
+    is_there = os.path.isfile(path) or (source and os.path.isfile(path / "config.json"))  # noqa: PTH113  # never raises
+    return path.absolute() if is_there and not path.is_absolute() else None
 
 
 def _is_for_cluster(cluster: bool, file: Path) -> bool:

@@ -15,6 +15,7 @@ from roost.cluster.config_entries import MODEL, ConfigEntry
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.aliases import spelled
+from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.distribution import Overlay, builtin_beside, overlay
 from roost.cluster.models.overrides import IN_FILE, flattened, split, with_override, without_names
@@ -34,6 +35,7 @@ MAX_LOGGED: Final = 50  # skipped files, for each reload
 ENTRIES_PER_POLL: Final = 500  # a folder with more entries is scanned at only some polls, which bounds the average cost
 _UNAPPLIED: Final = "model_entry_ignored"
 _NO_UNIT: Final = "model_size_has_no_unit"
+_BAD_ARGUMENT: Final = "model_argument_is_doubtful"
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,7 +303,7 @@ def ignored_settings(path: Path, variable: str) -> list[str]:
     written, warnings = _read_written(path, variable, may_be_empty=True)
     if written.overrides:
         _with_folders(written, _folders_of(written, path), warnings)
-    return sorted(f"{each.file}: {each.why}" for each in warnings if each.event in (_UNAPPLIED, _NO_UNIT))
+    return sorted(f"{each.file}: {each.why}" for each in warnings if each.event in (_UNAPPLIED, _NO_UNIT, _BAD_ARGUMENT))
 
 
 def _folders_of(written: Catalogue, path: Path) -> tuple[Path, ...]:
@@ -375,7 +377,7 @@ def _read_written(path: Path, variable: str, *, may_be_empty: bool) -> tuple[Cat
                 raise CannotStart(f"models (--models, {variable}): {path} has no model: {why}")
             return Catalogue(found.specs), warnings_of(found, path)
         written = parse_catalogue(decoded(_content(path.expanduser())), str(path))
-        return written, _missing_units(written, path)
+        return written, _likely_mistakes(written, path)
     except (CatalogueError, InvalidField) as error:
         raise CannotStart(str(error)) from error
     except UnicodeDecodeError as error:
@@ -386,9 +388,10 @@ def _read_written(path: Path, variable: str, *, may_be_empty: bool) -> tuple[Cat
         raise CannotStart(f"models (--models, {variable}): {path} cannot be read: {why}") from error
 
 
-def _missing_units(written: Catalogue, path: Path) -> set[FolderWarning]:
+def _likely_mistakes(written: Catalogue, path: Path) -> set[FolderWarning]:
     entries = {name: entry for (kind, name), entry in written.tables.items() if kind == MODEL} | dict(written.overrides)
-    return {FolderWarning(_NO_UNIT, path, why) for name, entry in entries.items() for why in size_warnings(name, entry)}
+    sizes = {FolderWarning(_NO_UNIT, path, why) for name, entry in entries.items() for why in size_warnings(name, entry)}
+    return sizes | {FolderWarning(_BAD_ARGUMENT, path, why) for name, entry in entries.items() for why in argument_warnings(name, entry)}
 
 
 def _content(path: Path) -> bytes:

@@ -100,6 +100,8 @@ def check_file_source(source: str, engine: str, *, needs_gguf: bool = True) -> N
     else:
         base, _, quantization = rest.rpartition(":")
         is_known = kind == "quantize" and bool(base) and quantization in QUANTIZATIONS
+    if not is_known and re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", source) and not source.endswith(".gguf"):
+        raise bad_source(source, engine, f'write "hf:{source[:120]}" for a repository on the hub, or "path:{source[:120]}" for a folder')
     if not is_known:
         kinds = f" with TYPE one of {', '.join(QUANTIZATIONS)}" if kind == "quantize" else ""
         raise bad_source(source, engine, f"{_FILE_SOURCES}{kinds}")

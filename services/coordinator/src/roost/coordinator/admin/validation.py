@@ -12,6 +12,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec, check_listed
 from roost.cluster.config_entries import GROUP, KEY, MODEL, TENANT, ConfigEntry, parse_settings
 from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
+from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.distribution import NothingToOverride, Overlay, check_is_data, names_sharing, overrides_model
 from roost.cluster.models.toml_entries import normalized_group, normalized_model, size_warnings
 from roost.cluster.names import check_model_name, check_worker_name, nearest_names
@@ -58,9 +59,9 @@ class WriteRules:
         return replace(entry, settings_json=json.dumps(settings, ensure_ascii=False))
 
     def warnings(self, stored: Stored, entry: ConfigEntry) -> list[str]:
-        """Warn of likely typos in a valid write: a size without a unit, or a new tenant. `stored` is from before the write."""
+        """Warn of likely typos in a valid write: in a size, in an argument or in a tenant. `stored` is from before the write."""
         if entry.kind == MODEL:
-            return size_warnings(entry.name, entry.settings)
+            return size_warnings(entry.name, entry.settings) + argument_warnings(entry.name, entry.settings)
         if entry.kind == TENANT:
             name = entry.name
         elif entry.kind == KEY:

@@ -99,7 +99,8 @@ def _check_placeholders(spec: ModelSpec, template: CommandLine) -> None:
         if name not in PLACEHOLDERS:
             raise InvalidField(key, f"{{{name}}} {unknown_key('a placeholder', name, PLACEHOLDERS)}")
         if name == "file" and not spec.source:
-            raise InvalidField("source", 'is missing, but the command needs a {file}; write "hf:ORG/REPO" or "path:FILE"')
+            needer = "the command has {file}" if spec.command else f"{spec.preset} needs the weights"
+            raise InvalidField("source", f'is missing, but {needer}; write "hf:ORG/REPO" or "path:FILE"')
         if name in ("context", "total_context") and not spec.context_tokens:
             raise InvalidField(key, f"has {{{name}}}, which needs limits.context_tokens")
     if "port" not in spec.options and not {("command", "port"), ("options.env", "port")} & set(used):

@@ -1,0 +1,57 @@
+"""Compare an entry of a catalogue file with what is on this machine: its program and its weights."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from roost.cli.extras import missing_extra
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, ModelSpec
+from roost.cluster.size_text import format_size
+from roost.service.gguf.header import BadGguf, read_shape
+from roost.worker.engines.server_flags import has_flag
+
+
+def server_warnings(spec: ModelSpec) -> Iterator[str]:
+    """Yield why an entry's server would not start here. Blocks."""
+    if spec.base:
+        return
+    program = str(spec.options.get("program", ""))
+    if program and "{" not in program and shutil.which(os.path.expanduser(program)) is None:  # noqa: PTH111
+        yield f"options.program of {spec.name}: {program} is not a program on this machine"
+    path = _local_path(spec)
+    if path is None or not spec.size_bytes or has_flag(spec.args, "--quantization", "-q", "--cpu-offload-gb", "--dtype", "--config"):
+        return
+    from roost.worker.model_files.download.hub_models import has_family, read_local  # noqa: PLC0415 - needs the worker's extra
+
+    model = read_local(spec, path) if has_family(spec) else None
+    if model is not None and not model.is_float32 and spec.size_bytes < model.weights_bytes:
+        sizes = f"{format_size(spec.size_bytes)} is less than its weights, {format_size(model.weights_bytes)}"
+        yield f"size of {spec.name}: {sizes}; leave it out, and Roost sizes the server"
+
+
+def gguf_warnings(spec: ModelSpec) -> Iterator[str]:
+    """Yield why an entry could not load its GGUF file. Blocks."""
+    path = _local_path(spec)
+    if path is None or not spec.has_file or spec.base:
+        return
+    from roost.worker.model_files.store.validation import why_file_unsupported  # noqa: PLC0415 - needs the worker's extra
+
+    with suppress(BadGguf, OSError):
+        header = read_shape(path)
+        if spec.context_tokens == DEFAULT_CONTEXT_TOKENS:  # a worker caps the default
+            spec = replace(spec, context_tokens=min(spec.context_tokens, header.get_int("context_length") or spec.context_tokens))
+        if why := why_file_unsupported(spec, header):
+            yield f"{spec.name} cannot load: {path} {why}"
+
+
+def _local_path(spec: ModelSpec) -> Path | None:
+    """Return the absolute path of an entry's source, if it has one and a worker's code is there to read it."""
+    if not spec.source.startswith("path:") or missing_extra("roost.worker"):
+        return None
+    path = Path(os.path.expanduser(spec.source.removeprefix("path:")))  # noqa: PTH111  # Path's raises for an unknown user
+    return path if path.is_absolute() else None
