@@ -7,7 +7,7 @@ import grpc
 import pytest
 from prometheus_client import CollectorRegistry
 
-from roost.service.rpc import receive_interceptor
+from roost.service.rpc import buffer_budget, receive_interceptor
 from roost.service.rpc.buffer_budget import BufferBudget, Transfer
 from roost.service.rpc.channels import HEARTBEATS_KEY, open_channel
 from roost.service.rpc.h2 import keepalive
@@ -114,6 +114,7 @@ async def test_an_idle_connection_is_not_dropped_for_ignoring_pings(is_for_appli
 
 async def test_stalled_uploads_are_ended_to_bound_memory_and_a_new_one_passes(monkeypatch):
     monkeypatch.setattr(listener, "BUDGET_BYTES", 0)  # leaves twice the largest message
+    monkeypatch.setattr(buffer_budget, "STALL_S", 0)
     async with serving("native") as server:
         buffers, stalled = server.native.limiter.buffers, []
         channel = open_native_channel(f"127.0.0.1:{server.port}")
@@ -140,3 +141,13 @@ def test_the_budget_ends_the_transfer_that_has_held_most_for_longest():
         now[0] = at
         budget.resize(transfer, size)
     assert (ended, budget.used_bytes) == (["old"], 71)
+
+
+def test_among_healthy_transfers_the_budget_ends_the_newest():
+    now, ended = [0.0], []
+    budget = BufferBudget(100, lambda: now[0])
+    old, new = (Transfer(lambda _, name=name: ended.append(name)) for name in ("old", "new"))
+    for transfer, size, at in ((old, 10, 0.0), (old, 80, 8.0), (new, 15, 8.5), (old, 90, 9.0)):
+        now[0] = at
+        budget.resize(transfer, size)
+    assert (ended, budget.used_bytes) == (["new"], 90)

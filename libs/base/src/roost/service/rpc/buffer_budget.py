@@ -9,6 +9,8 @@ from typing import Final
 from roost.cluster.sizes import format_size
 
 BUDGET_BYTES: Final = 256 << 20
+STALL_S: Final = 2.0  # without new bytes
+SLOW_S: Final = 60.0  # for one message
 
 
 class Transfer:
@@ -18,11 +20,13 @@ class Transfer:
         self.evict = evict
         self.size_bytes = 0
         self.since = 0.0  # when the buffer last shrank or was empty
+        self.grown_at = 0.0
 
 
 class BufferBudget:
-    """Counts the transfers' buffered bytes. Above the limit, it ends the transfer that has held the most for the longest.
+    """Counts the transfers' buffered bytes. Above the limit, it ends one transfer after another.
 
+    Stalled and slow ones go first, by how much they have held for how long. If all are healthy, the newest goes, since it loses least.
     A sender that waited for memory instead could be kept waiting by senders that have stalled.
     """
 
@@ -36,6 +40,8 @@ class BufferBudget:
         """Record what a transfer buffers now; 0 when it has ended."""
         if not 0 < transfer.size_bytes <= size_bytes:
             transfer.since = self._clock()
+        if size_bytes != transfer.size_bytes:
+            transfer.grown_at = self._clock()
         self.used_bytes += size_bytes - transfer.size_bytes
         transfer.size_bytes = size_bytes
         if not size_bytes:
@@ -47,8 +53,10 @@ class BufferBudget:
 
     def _evict_one(self) -> None:
         now = self._clock()
-        victim = max(self._transfers, key=lambda each: each.size_bytes * (now - each.since))
+        slow = [each for each in self._transfers if now - each.grown_at > STALL_S or now - each.since > SLOW_S]
+        if slow:
+            victim = max(slow, key=lambda each: each.size_bytes * (now - each.since))
+        else:
+            victim = max(self._transfers, key=lambda each: each.since)
         self.resize(victim, 0)
-        victim.evict(
-            f"more than {format_size(self._limit_bytes)} of large messages are arriving, and this one is slow; send it again later"
-        )
+        victim.evict(f"more than {format_size(self._limit_bytes)} of large messages are arriving; send this one again later")
