@@ -8,6 +8,7 @@ from typing import Final
 from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, ModelNotOffered, ModelTooLarge, NoCapacity, NoWorkers
 from roost.cluster.gpu_status import GPU_LOST, lost_gpu_error
 from roost.cluster.models.replica_names import model_of
+from roost.cluster.reach import REMEDY
 from roost.cluster.tracking.worker_memory import holding_of, too_large_for
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import Liveness, WorkerState
@@ -27,8 +28,8 @@ class WorkersStarting(NoWorkers):
         super().__init__("some workers have not reported yet, and one of them may have the model", within_s)
 
 
-class BlockedByPins(NoWorkers):
-    """Every worker that could hold the model has pinned too much. Only an operator can change that."""
+class NeedsOperator(NoWorkers):
+    """Every worker that could hold the model has pinned too much, or reports but cannot be called. Only an operator can change that."""
 
 
 def background_timeout(waited_s: float) -> NoCapacity:
@@ -77,8 +78,13 @@ def rejection_for(
     known = len(view.entries)
     summary = ", ".join(f"{count} {cause}" for cause, count in causes.items() if count)
     why = f"{known} worker{'s' if known != 1 else ''} known: {summary}"
-    if pinned and not skipped and not _could_be_loaded(view, request) and (pins := _name_pins(view, fleet, unable, request.model)):
-        return BlockedByPins(f"too much memory is pinned to load {request.model} ({pins}); free some with `roost unpin`")
+    for_operator = ""
+    if pinned and not _could_be_loaded(view, request) and (pins := _name_pins(view, fleet, unable, request.model)):
+        for_operator = f"too much memory is pinned to load {request.model} ({pins}); free some with `roost unpin`"
+    elif unreachable and (cut_off := _only_unreachable(view, request)):
+        for_operator = f"{cut_off.node_id} has {request.model}, but is unreachable: {cut_off.reach_problem}; {REMEDY}"
+    if for_operator and not skipped:
+        return NeedsOperator(for_operator)
     if len(unable) == known and not errors:
         return _not_offered(request.model, why, known)
     if not skipped:
@@ -92,6 +98,15 @@ def _unreachable(view: ClusterView) -> list[WorkerState]:
     if not view.counts()[Liveness.SUSPECT]:
         return []
     return [each.state for each in view.entries.values() if each.liveness is Liveness.SUSPECT and each.state.reach_problem]
+
+
+def _only_unreachable(view: ClusterView, request: PlacementRequest) -> WorkerState | None:
+    """Return one of the workers that could hold the model, if all of them are unreachable."""
+    model = request.model
+    able = [each for each in view.entries.values() if model in each.state.models or None in size_errors(view, [each], model)]
+    if able and all(each.liveness is Liveness.SUSPECT and each.state.reach_problem for each in able):
+        return able[0].state
+    return None
 
 
 def _name_pins(view: ClusterView, fleet: Fleet, entries: Iterable[WorkerEntry], model: str) -> str:

@@ -72,6 +72,26 @@ def test_a_queued_request_that_pins_keep_out_fails_unless_an_unpin_was_on_its_wa
     assert isinstance(result, Decision) if is_unpinned else (isinstance(result, NoWorkers) and result.is_final and "phi-2" in str(result))
 
 
+@pytest.mark.parametrize("other", ["absent", "lost", "reached"])
+def test_a_request_whose_only_worker_is_unreachable_fails_soon_with_the_reason(other):
+    case = Case("expected-wait", [worker("w", reach="unreachable", reach_problem="refused"), worker("without", catalogue=())])
+    if other == "lost":  # it may come back by itself
+        case.view.apply(state := worker("other"), 0.0, is_streamed=True)
+        case.view.stream_lost("other", state.epoch, 0.0)
+    dispatcher, request = Dispatcher(case.placer), PlacementRequest("r", "llama-7b", may_queue=True)
+    assert dispatcher.place(request, 0.0) is None
+    dispatcher.enqueue(request, 0.0)
+    assert not dispatcher.bind(1.0)
+    if other == "reached":
+        case.view.apply(worker("w", sequence=2), 2.0, is_streamed=True)
+    results = [result for _, result in dispatcher.bind(1.0 + UNPIN_S)]
+    if other == "absent":
+        assert results[0].is_final
+        assert "refused" in str(results[0])
+    else:
+        assert [type(each) for each in results] == ([Decision] if other == "reached" else [])
+
+
 @pytest.mark.parametrize("is_one_machine", [False, True])
 def test_a_model_that_is_not_offered_fails_soon_only_where_no_other_worker_can_come(is_one_machine):
     case = Case("expected-wait", [worker("w", catalogue=())])

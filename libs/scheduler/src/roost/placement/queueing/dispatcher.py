@@ -24,7 +24,7 @@ from roost.placement.queueing.deadlines import check_queue_wait
 from roost.placement.queueing.fairness import NO_TENANT, Shares, Tenant
 from roost.placement.queueing.model_queue import ModelQueue, ModelQueueSnapshot, Ticket
 from roost.placement.queueing.starvation import StarvationDeadlines
-from roost.placement.rejections import BlockedByPins, WorkersStarting
+from roost.placement.rejections import NeedsOperator, WorkersStarting
 from roost.placement.request import PlacementRequest
 
 MAX_WAITING = 10_000  # the chunks of a large upload, sent at once; each holds a call open
@@ -37,7 +37,7 @@ MIN_RETRY_S = 0.005
 TICK_TURNS = 0.04  # longest retry tick of a queue that needs a load, as a share of its load time plus service time
 OUTAGE_S = 30.0  # a request for which no worker is eligible for this long fails, so that callers see the outage
 RELOAD_S = 5.0  # on one machine, a request for a model that is not offered waits this long, since its entry may be new
-UNPIN_S = 10.0  # a request that only pins keep out waits this long, since an unpin may be on its way
+UNPIN_S = 10.0  # a request that needs an operator waits this long, since an unpin or a probe may be on its way
 AGING_S = 10.0  # a queued request gains 1 priority level per this time
 
 _QueueKey = tuple[str, frozenset[str]]
@@ -314,7 +314,7 @@ class Dispatcher:
             if request.deadline_s:
                 request = replace(request, deadline_s=max(1e-6, request.deadline_s - (now - ticket.since)))
             result = self._placer.decide_or_defer(request, self._state_for_head(queue, request, due_in_s, now), now)
-        except BlockedByPins as error:
+        except NeedsOperator as error:
             return NoWorkers(str(error), is_final=True) if self._has_been_stuck(queue, ticket, UNPIN_S, now) else None
         except NoWorkers as error:
             if self._is_one_machine and isinstance(error, ModelNotOffered):
