@@ -31,7 +31,7 @@ def test_two_homes_with_one_private_address_serve_and_survive_restarts(network):
     network.roost("doctor")
 
     homes[1].readdress("10.77.2.9")
-    eventually(lambda: network.chat("at-b") == "b")
+    assert network.chat("at-b") == "b"
     assert "Traceback" not in terminals[1].output.read_text()
 
     terminals[0].stop()

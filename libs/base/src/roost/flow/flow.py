@@ -233,6 +233,11 @@ class Flow(Generic[TargetT, DecisionT]):
         return self.state in _CALLED and self.next_timer() < self.deadline
 
     @property
+    def silent_since(self) -> float:
+        """The time of the current worker's last message, or of the call to it."""
+        return self._last_message_at
+
+    @property
     def give_up_at(self) -> float:
         """The time at which to abandon a worker that sends nothing, even if no other worker can take the request."""
         return min(self.deadline, self._last_message_at + self._silence.last_worker_s)

@@ -2,6 +2,7 @@
 
 1. The worker has sent nothing for too long. If this process was itself delayed, first give unread messages time to arrive.
 2. If the response may move (`Flow.may_leave`), ask the scheduler, in a dry run, for another worker to take it. Repeat until there is one.
+   The same worker will do if it has responded over a new connection, as after a change of its address.
 3. Interrupt the call when there is one, or at the time limit `Flow.give_up_at`. Any message from the worker ends the check instead.
 """
 
@@ -16,7 +17,7 @@ from roost.client.results import Decision
 from roost.client.transport.schedule_stream import PendingSchedule
 from roost.client.transport.targets import Target
 from roost.client.transport.worker_channels import WorkerChannels
-from roost.flow.config import SILENCE_S
+from roost.flow.config import MIN_SILENCE_S, SILENCE_S
 from roost.flow.events import Decided, Unreachable
 from roost.flow.flow import Flow
 from roost.flow.schedulers import SchedulerRound
@@ -60,9 +61,18 @@ class FailoverCheck:
         scheduler_round = flow.scheduler_round()
         with suppress(TimeoutError):
             async with asyncio.timeout_at(flow.give_up_at):
-                while not (flow.may_leave(clock()) and await self._has_other_worker(scheduler_round)):  # noqa: ASYNC110 - polls a remote scheduler
+                while not await self._can_go_elsewhere(scheduler_round, clock()):  # noqa: ASYNC110 - polls a remote scheduler
                     await asyncio.sleep(RECHECK_S)
         interrupt()
+
+    async def _can_go_elsewhere(self, scheduler_round: SchedulerRound[Target], now: float) -> bool:
+        flow, decision = self._flow, self._flow.decision
+        if decision is None or not flow.may_leave(now):
+            return False
+        moved_at = self._channels.moved_at(decision.worker_id, decision.worker_address)
+        # A heartbeat would have arrived since then if the call's own connection still worked.
+        has_lost_connection = flow.silent_since < moved_at < now - MIN_SILENCE_S
+        return has_lost_connection or await self._has_other_worker(scheduler_round)
 
     async def _has_other_worker(self, scheduler_round: SchedulerRound[Target]) -> bool:
         """Return whether another worker could take the request. If no scheduler responds, check the workers that the client used before."""

@@ -7,6 +7,7 @@ reach, the coordinator relays the encrypted bytes. Either way the worker is know
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
@@ -41,13 +42,13 @@ class _Worker:
     relayed: ClientConnection | None = None  # its latest connection through a coordinator
     has_dialled: asyncio.Event = field(default_factory=asyncio.Event)
     opening: asyncio.Task[None] | None = None
-    has_connected: bool = False
+    connected_at: float = -math.inf  # when it last opened a connection, by the event loop's clock
 
     def adopt(self, connection: ClientConnection) -> None:
         if self.relayed is not None:  # the worker itself limits its other connections
             self.relayed.close_when_idle()
         self.channel.adopt(connection)
-        self.has_connected = True
+        self.connected_at = asyncio.get_running_loop().time()
 
 
 class DialledWorkers:
@@ -69,8 +70,12 @@ class DialledWorkers:
 
     def knows(self, worker_id: str) -> bool:
         """Return whether a worker has ever opened a connection, and so has a certificate in its own name."""
+        return self.connected_at(worker_id) > -math.inf
+
+    def connected_at(self, worker_id: str) -> float:
+        """Return when a worker last opened a connection, by the event loop's clock, or -inf."""
         worker = self._workers.get(worker_id)
-        return worker is not None and worker.has_connected
+        return -math.inf if worker is None else worker.connected_at
 
     def reach_of(self, worker_id: str) -> str:
         """Return how a connected worker's calls travel."""

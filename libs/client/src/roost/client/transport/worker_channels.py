@@ -7,6 +7,7 @@ a probe in the background succeeds.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -35,6 +36,7 @@ PROBE_TIMEOUT_S: Final = 60.0  # for a handshake, which a worker that is short o
 PROBE_FOR_S: Final = 300.0  # after a worker's last failed call; it may have left for good
 RECHECK_S: Final = 60.0  # whether a worker that has dialled out can be called directly by now
 MAX_PROBES: Final = 32  # at once
+MAX_FOUND: Final = 1024  # only the recent ones matter
 _READY: Final = grpc.ChannelConnectivity.READY
 
 
@@ -67,6 +69,7 @@ class WorkerChannels:
         self._indirect: set[str] = set()  # workers whose last connection was their own
         self._tolerated: dict[str, object] = {}  # direct connections whose certificate has another name, by worker
         self._probes: dict[str, _Probe] = {}
+        self._found: dict[str, tuple[str, float]] = {}  # by worker: the address at which a probe last reached it, and when
         self._rechecks: dict[str, asyncio.TimerHandle] = {}
         self._probe_slots = asyncio.Semaphore(MAX_PROBES)
         self._is_closed = False
@@ -99,6 +102,12 @@ class WorkerChannels:
         self.direct.forget(address)
         self._indirect.discard(worker_id)
         self.probe(worker_id, address)
+
+    def moved_at(self, worker_id: str, address: str) -> float:
+        """Return when a worker last responded at another address or opened a new connection, by the event loop's clock, or -inf."""
+        found_address, found_at = self._found.get(worker_id, (address, -math.inf))
+        dialled_at = -math.inf if self._dialled is None else self._dialled.connected_at(worker_id)
+        return dialled_at if found_address == address else max(dialled_at, found_at)
 
     def probe(self, worker_id: str, address: str) -> None:
         """Connect to a worker in the background, until that succeeds."""
@@ -137,6 +146,7 @@ class WorkerChannels:
                     self.on_probe(ProbeResult(worker_id, probe.address, UNREACHABLE, str(error)))
                     await asyncio.sleep(PROBE_GAP_S)
                 else:
+                    self._remember(worker_id, probe.address, clock())
                     self.on_probe(ProbeResult(worker_id, probe.address, reach))
                     return
         except CannotStart:  # an unreadable TLS file, which the calls report
@@ -144,6 +154,12 @@ class WorkerChannels:
         finally:
             if self._probes.get(worker_id) is probe:
                 del self._probes[worker_id]
+
+    def _remember(self, worker_id: str, address: str, now: float) -> None:
+        self._found.pop(worker_id, None)
+        self._found[worker_id] = address, now
+        if len(self._found) > MAX_FOUND:
+            del self._found[next(iter(self._found))]
 
     async def _probe_once(self, worker_id: str, address: str) -> str:
         """Return how the worker can be called. Raises CannotConnect."""

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Final
 
-from roost.service.process.addresses import join
+from roost.service.process.addresses import is_lost, join
 from roost.service.rpc.channels import CONNECT_TIMEOUT_S
 from roost.service.rpc.dial_out import NO_TICKET, dial
 from roost.service.rpc.h2.server.connection import NativeConnection
@@ -84,9 +84,12 @@ class Dialler:
             await asyncio.sleep(MIN_GAP_S)
 
     async def _hold(self, connection: NativeConnection) -> None:
-        """Wait until a connection ends. Its caller knows this worker only by name, so end it when another process has that."""
+        """Wait until a connection ends, or this machine loses its address.
+
+        The caller knows this worker only by name, so also end the connection when another process has that.
+        """
         try:
-            while not (connection.retired.is_set() or self.is_superseded()):
+            while not (connection.retired.is_set() or self.is_superseded() or is_lost(connection.own_host)):
                 await wait_at_most(CHECK_S, connection.retired.wait())
         finally:
             connection.drain()

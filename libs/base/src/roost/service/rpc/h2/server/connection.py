@@ -90,6 +90,12 @@ class NativeConnection(ServerCallTransport):
         self._max_age_s = max_age_s
         self.retired = asyncio.Event()
 
+    @property
+    def own_host(self) -> str:
+        """This machine's address in the connection, or "" if it has closed."""
+        own = None if self._is_lost else self._transport.get_extra_info("sockname")
+        return str(own[0]) if own else ""
+
     # --- asyncio.Protocol -------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
