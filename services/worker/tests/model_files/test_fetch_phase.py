@@ -126,19 +126,21 @@ async def test_a_new_checksum_gets_the_replaced_file_and_not_a_peers_old_copy(hu
     assert file_in(tmp_path / "w1").read_bytes() == content
 
 
-@pytest.mark.parametrize("is_hub_up", [True, False])
-async def test_a_slow_peer_is_left_for_a_faster_hub_and_used_if_that_fails(hub, catalogue, tmp_path, monkeypatch, is_hub_up):
+@pytest.mark.parametrize("on_hub", ["same", "newer", "gone"])
+async def test_a_slow_peer_is_left_for_a_faster_hub_if_that_has_the_same_file(hub, catalogue, tmp_path, monkeypatch, on_hub):
     monkeypatch.setattr(receiving, "MEASURE_S", math.inf)
     monkeypatch.setattr(SourceRates, "is_measured", lambda *_: True)
     monkeypatch.setattr(SourceRates, "rate", lambda *_: 1000.0)
     async with cluster(tmp_path, catalogue, 2) as ((source, target), _):
         await source.runtime.load("a")
         target.runtime.core.tiers.learn(10**9, 1.0, is_from_peer=False)
-        if not is_hub_up:
+        if on_hub == "gone":
             del hub.files["/a.bin"]
+        elif on_hub == "newer":
+            hub.files["/a.bin"] = CONTENT[::-1]
         await target.runtime.load("a")
     assert file_in(tmp_path / "w1").read_bytes() == CONTENT
-    assert len(downloads(hub)) == 2 or not is_hub_up
+    assert len(downloads(hub)) == 2 or on_hub == "gone"
 
 
 async def test_a_source_killed_during_the_copy_is_replaced_by_a_download(hub, catalogue, tmp_path):

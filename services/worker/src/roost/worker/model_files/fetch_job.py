@@ -72,7 +72,7 @@ class FetchJob:
     hub_bytes: int = 0
     peer_bytes: int = 0
     is_representative: bool = True  # false if the elapsed time includes waiting, and so says nothing about the download speed
-    has_passed_over_peer: bool = False  # a worker has the file, but the hub is faster
+    peers_sha256: str = ""  # of a file that another worker has, if the hub is faster
     progress: tuple[int, int] = (0, 0)  # bytes that have arrived, and bytes in all (0: unknown)
     lock: BinaryIO | None = None  # the build lock that the job took last; other processes watch its modification time
     _sizes: dict[str, tuple[int, int]] = field(default_factory=dict)

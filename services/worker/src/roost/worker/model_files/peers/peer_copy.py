@@ -123,7 +123,7 @@ class PeerCopier:
                     copy = await self._copy_from_fastest(holders, election, wanted, job)
                 except Outpaced:
                     self._server.pending[wanted.key] = FileState.DOWNLOADING, job
-                    job.has_passed_over_peer = True
+                    job.peers_sha256 = resuming(wanted).sha256
                     return None
                 if copy is not None:
                     return copy

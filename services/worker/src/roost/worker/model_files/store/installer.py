@@ -168,13 +168,16 @@ class FileInstaller:
         wanted = WantedFile(key_of(target), expected, target.with_suffix(STAGING), self._space.reserve, upload, is_downloadable)
 
         def make(temporary: Path) -> str:
-            job.has_passed_over_peer = False
+            job.peers_sha256 = ""
+            from_peer = replace(wanted, is_downloadable=False)
             try:
-                return copy(wanted, temporary) or download(temporary)
+                sha256 = copy(wanted, temporary) or download(temporary)
             except (ModelLoadFailed, FetchAborted):
-                if job.has_passed_over_peer and (sha256 := copy(replace(wanted, is_downloadable=False), temporary)):
+                if job.peers_sha256 and (sha256 := copy(from_peer, temporary)):
                     return sha256
                 raise
+            has_hub_changed = job.peers_sha256 not in ("", sha256)  # replicas must have the same weights
+            return (copy(from_peer, temporary) if has_hub_changed else "") or sha256
 
         def copy(file: WantedFile, temporary: Path) -> str:
             if job.peers is None or (copied := claim.enter_context(job.peers.obtain(file, job))) is None:
