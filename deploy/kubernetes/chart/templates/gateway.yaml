@@ -31,6 +31,7 @@ spec:
   replicas: {{ .Values.gateway.replicas }}
   {{- end }}
   strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 0}} # a new pod may be unable to get the keys
+  minReadySeconds: 30 # until a lone coordinator is back from the same upgrade; a pod of 0.5.0 does not wait to store its usage records
   selector:
     matchLabels: {{- include "roost.labels" $labels | nindent 6 }}
   template:
