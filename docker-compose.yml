@@ -231,7 +231,7 @@ services:
     image: *gateway-image
     extends: *private
     entrypoint: [sh, /scripts/ready.sh]
-    environment: {<<: *cli, KEYS: *keys, CATALOGUE: *models, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT, PROJECT: "${COMPOSE_PROJECT_NAME}"}
+    environment: {<<: *cli, KEYS: *keys, CATALOGUE: *models, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT, ROOST_ALERTMANAGER_PORT, PROJECT: "${COMPOSE_PROJECT_NAME}"}
     networks: [cluster, default] # to find Alertmanager on either
     volumes: ["models:/var/lib/roost/models:ro", "./deploy:/deploy:ro", "notes:/notes:ro", *folder]
     healthcheck: {<<: *check, test: [CMD, test, -e, /tmp/announced], interval: 15s} # `up --wait` returns after the message
@@ -291,6 +291,7 @@ services:
       - --log.level=warn
       - --web.cors.origin=none
       - --web.external-url=http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090} # for the links in alerts
+    environment: {GRAFANA_URL: "http://127.0.0.1:${ROOST_GRAFANA_PORT:-3000}"} # likewise
     volumes:
       - ./deploy/prometheus:/etc/prometheus:ro
       - ./deploy/docker/workers/targets-${ROOST_WORKERS:-3}.yml:/etc/workers.yml:ro

@@ -6,10 +6,10 @@ import json
 import sys
 from pathlib import Path
 
-from dashboards import cache, control, overview, queues
+from dashboards import cache, control, overview, queues, remedies
 
 FOLDER = Path(__file__).parent.parent / "deploy" / "grafana" / "dashboards"
-DASHBOARDS = (overview.DASHBOARD, cache.DASHBOARD, queues.DASHBOARD, control.DASHBOARD)
+DASHBOARDS = (overview.DASHBOARD, cache.DASHBOARD, queues.DASHBOARD, control.DASHBOARD, remedies.DASHBOARD)
 
 
 def files() -> dict[Path, str]:

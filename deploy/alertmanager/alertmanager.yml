@@ -32,10 +32,15 @@ inhibit_rules:
   - source_matchers: ['alertname="RoostRefusalsHigh"']
     target_matchers: ['alertname="RoostAttemptsFailing"']
 
-  # A cause silences its effects on the same model or machine.
-  - source_matchers: ['alertname="RoostModelLoadsFailing"']
-    target_matchers: ['alertname="RoostModelFailing"']
+  # A model whose requests fail has alerted minutes before its loads do.
+  - source_matchers: ['alertname="RoostModelFailing"']
+    target_matchers: ['alertname="RoostModelLoadsFailing"']
     equal: [model]
+
+  # A cause silences its effects on the same model or machine.
+  - source_matchers: ['alertname="RoostDiskFull"', 'repeats=""']
+    target_matchers: ['alertname="RoostDiskFull"', 'repeats="true"']
+    equal: [disk]
   - source_matchers: ['alertname="RoostRolloutStopped"']
     target_matchers: ['alertname="RoostModelLoadsFailing"']
     equal: [model]

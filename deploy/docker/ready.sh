@@ -68,6 +68,8 @@ else
 fi
 if is_cut_off; then
   echo 'Warning: Alertmanager runs with older settings, and gets no alerts. Repeat your "up" command with --profile alert.'
+elif is_on "${ROOST_TRUSTED_NETWORK:-${PROJECT}_default}"; then
+  echo "Alertmanager is at http://127.0.0.1:${ROOST_ALERTMANAGER_PORT:-9093}"
 fi &
 
 # check-settings writes this file at every `up`, also if this container keeps running. `up --wait` treats an exit as a failure.

@@ -2,11 +2,13 @@ global:
   scrape_interval: 10s # with every core in use, each scrape stalls a model
   scrape_timeout: 9s
   evaluation_interval: 10s
+  external_labels: {grafana_url: "${GRAFANA_URL}"} # for the links in alerts
 
 rule_files:
   - rules/*.rules.yml
 
 alerting: # used only with the `alert` profile
+  alert_relabel_configs: [{regex: grafana_url, action: labeldrop}]
   alertmanagers:
     - dns_sd_configs: # unlike a fixed target, this logs no error without it
         - {names: [alertmanager], type: A, port: 9093, refresh_interval: 10s}

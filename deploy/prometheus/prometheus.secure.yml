@@ -3,11 +3,13 @@ global:
   scrape_interval: 10s # with every core in use, each scrape stalls a model
   scrape_timeout: 9s
   evaluation_interval: 10s
+  external_labels: {grafana_url: "${GRAFANA_URL}"} # for the links in alerts
 
 rule_files:
   - rules/*.rules.yml
 
 alerting: # used only with the `alert` profile
+  alert_relabel_configs: [{regex: grafana_url, action: labeldrop}]
   alertmanagers:
     - dns_sd_configs: # unlike a fixed target, this logs no error without it
         - {names: [alertmanager], type: A, port: 9093, refresh_interval: 10s}
@@ -53,9 +55,19 @@ scrape_configs:
   - job_name: joined-workers # see docker-compose.init.yml
     scheme: https
     tls_config: *shown
-    file_sd_configs:
+    file_sd_configs: &joined
       - files: [/scraping/joined.json]
     relabel_configs:
+      - {source_labels: [__metrics_path__], regex: /metrics, action: keep}
+      - {target_label: job, replacement: roost-worker}
+
+  - job_name: joined-workers-behind-nat # through the gateway
+    scheme: https
+    tls_config: {ca_file: /certs/authority.pem}
+    authorization: {credentials_file: /certs/token}
+    file_sd_configs: *joined
+    relabel_configs:
+      - {source_labels: [__metrics_path__], regex: /metrics, action: drop}
       - {target_label: job, replacement: roost-worker}
 
   - job_name: prometheus

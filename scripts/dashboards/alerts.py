@@ -7,6 +7,7 @@ from typing import Final
 
 import yaml
 from dashboards.panels import Column, Panel, PanelKind, Query
+from dashboards.remedies import LINK, REMEDIES
 
 _DEPLOY: Final = Path(__file__).parents[2] / "deploy"
 
@@ -23,11 +24,11 @@ def _not_inhibited() -> str:
     return query
 
 
-def _remedies() -> dict[str, str]:
-    """Return the section of the manual for each alert. The series ALERTS has no annotations."""
-    files = [yaml.safe_load(path.read_text("utf-8")) for path in sorted(_DEPLOY.glob("prometheus/rules/*.rules.yml"))]
-    rules = [rule for file in files for group in file["groups"] for rule in group["rules"]]
-    return {rule["alert"]: rule["annotations"]["runbook_url"] for rule in rules if "alert" in rule}
+def _with_remedies(query: str) -> str:
+    """Give each alert the number of its remedy as a label. The series ALERTS has no annotations."""
+    for remedy in REMEDIES.values():
+        query = f'label_replace({query}, "remedy", "{remedy.number}", "alertname", "{"|".join(remedy.alerts)}")'
+    return query
 
 
 _ALERTS: Final = f"max by (alertname, severity, instance, worker, model, tenant) ({_not_inhibited()})"
@@ -35,12 +36,12 @@ FIRING_ALERTS: Final = Panel(
     "Firing alerts",
     "Problems that have lasted long enough to tell somebody. An alert that only repeats another is left out.",
     "short",
-    (Query(f'label_replace({_ALERTS}, "remedy", "$1", "alertname", "(.+)")', "{{alertname}}"),),
+    (Query(_with_remedies(_ALERTS), "{{alertname}}"),),
     PanelKind.TABLE,
     columns=(
         Column("alertname", colour="red"),
         *map(Column, ("severity", "model", "worker", "instance", "tenant")),
-        Column("remedy", _remedies()),
+        Column("remedy", {str(each.number): each.section()[0] for each in REMEDIES.values()}, link=LINK),
     ),
     details="control",
     no_data_text="no alerts",

@@ -24,6 +24,7 @@ class PanelKind(enum.Enum):
     NUMBER = "stat"
     TIMELINE = "state-timeline"
     TABLE = "table"
+    TEXT = "text"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,11 +38,12 @@ class Query:
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A table's column, which shows a label. `texts` replaces its values."""
+    """A table's column, which shows a label. `texts` replaces its values. Each links to `link` followed by the value."""
 
     label: str
     texts: Mapping[str, str] = field(default_factory=dict)
     colour: str = ""
+    link: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,7 @@ class Panel:
     width: int = 8
     height: int = 8
     columns: tuple[Column, ...] = ()
+    text: str = ""  # in Markdown
     number: int = 0
 
     @property
@@ -230,6 +233,9 @@ def _place(left: int, top: int, width: int, height: int) -> Json:
 
 
 def _panel(panel: Panel, number: int, place: Json) -> Json:
+    if panel.kind is PanelKind.TEXT:
+        options = {"content": panel.text, "mode": "markdown"}
+        return {"description": panel.description, "gridPos": place, "id": number, "options": options, "title": panel.title, "type": "text"}
     shape = _OPTIONS_BY_KIND[panel.kind]
     return {
         "datasource": DATASOURCE,
@@ -289,6 +295,8 @@ def _overrides(panel: Panel) -> Iterator[Json]:
         if column.texts:
             texts = {value: {"index": at, "text": text} for at, (value, text) in enumerate(column.texts.items())}
             properties.append({"id": "mappings", "value": [{"options": texts, "type": "value"}]})
+        if column.link:
+            properties.append({"id": "links", "value": [{"title": "Open", "url": f"{column.link}${{__value.raw}}"}]})
         if column.colour:
             properties.append({"id": "color", "value": {"fixedColor": column.colour, "mode": "fixed"}})
             properties.append({"id": "custom.cellOptions", "value": {"type": "color-text"}})

@@ -16,7 +16,8 @@ from roost.gateway.metrics import CALLERS_FAULTS
 from tests.containers.stack import WORKSPACE
 
 GRAFANA = WORKSPACE / "deploy/grafana"
-DASHBOARDS = sorted((GRAFANA / "dashboards").glob("*.json"))
+REMEDIES = GRAFANA / "dashboards/remedies.json"
+DASHBOARDS = sorted(set((GRAFANA / "dashboards").glob("*.json")) - {REMEDIES})
 COLUMNS = 24  # the width of Grafana's grid
 
 
@@ -125,7 +126,7 @@ def test_no_panel_shows_nan_on_an_idle_cluster(path: Path) -> None:
             assert (" / " in expression.replace(" / scalar(", "")) <= (" > 0)" in expression), panel["title"]
 
 
-@pytest.mark.parametrize("path", DASHBOARDS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", [*DASHBOARDS, REMEDIES], ids=lambda path: path.stem)
 def test_panels_have_ids_of_their_own_and_do_not_overlap(path: Path) -> None:
     dashboard = read(path)
     everything = dashboard["panels"]
@@ -140,7 +141,7 @@ def test_panels_have_ids_of_their_own_and_do_not_overlap(path: Path) -> None:
             taken[cell] = panel["title"]
 
 
-@pytest.mark.parametrize("path", DASHBOARDS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", [*DASHBOARDS, REMEDIES], ids=lambda path: path.stem)
 def test_a_dashboard_can_be_linked_to(path: Path) -> None:
     dashboard = read(path)
     assert dashboard["uid"] == f"roost-{path.stem}"
@@ -166,6 +167,18 @@ def test_each_panel_of_the_overview_links_to_a_dashboard() -> None:
             assert re.match(r"/d/([\w-]+)", link["url"])[1] in uids
 
 
+def test_every_alert_links_to_a_panel_with_its_section_of_the_manual() -> None:
+    shown = {str(panel["id"]): panel for panel in panels(read(REMEDIES))}
+    rules = "".join(path.read_text() for path in WORKSPACE.glob("deploy/prometheus/rules/*.yml"))
+    links = re.findall(r"runbook_url: (\S+)\s+remedy_url: .*/d/roost-remedies\?viewPanel=(\d+)", rules)
+    assert len(links) == rules.count("- alert: ")
+    for place, number in links:
+        assert f"## {shown[number]['title']}\n" in (WORKSPACE / place.partition("#")[0]).read_text()
+        assert (
+            set(re.findall(r"\]\((?!http)(?:/d/roost-remedies\?viewPanel=)?([^)]*)", shown[number]["options"]["content"])) <= shown.keys()
+        )
+
+
 def test_a_panels_id_keeps_its_meaning() -> None:
     """People embed panels by their ids. The fixture has those of release 0.5.0."""
     released = json.loads((WORKSPACE / "tests/compat/fixtures/564f949a/panel-ids.json").read_text())
@@ -175,7 +188,7 @@ def test_a_panels_id_keeps_its_meaning() -> None:
 
 
 def test_the_guide_names_only_panels_that_exist() -> None:
-    titles = {each["title"] for path in DASHBOARDS for each in (read(path), *panels(read(path)))}
+    titles = {each["title"] for path in (*DASHBOARDS, REMEDIES) for each in (read(path), *panels(read(path)))}
     named = set(re.findall(r"\*\*([A-Z].*?)\*\*", (WORKSPACE / "docs/dashboards.md").read_text()))
     assert len(named) > 10
     assert named <= titles

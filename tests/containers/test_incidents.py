@@ -176,8 +176,7 @@ def healthy_traffic(stage):
     assert stage.observed.panel("cache", "Load time by model").keys() == {"agent", "chat", "large"}
     assert stage.ask("typo").code == "model_not_found"
     stage.settle()
-    first_load = 'alertname!="RoostLoadOverdue"'  # pending for that of `large`, which takes far longer than its size suggests
-    alerts = stage.observed.query(f'last_over_time(ALERTS{{{first_load}}}[1h]) or last_over_time(ALERTS{{alertstate="firing"}}[1h])')
+    alerts = stage.observed.query("last_over_time(ALERTS[1h])")
     assert {each.labels["alertname"] for each in alerts} <= OF_THE_MACHINE | OF_A_SCRAPE
     assert stage.observed.panel("overview", "Failed requests", 600) == {"failed": 0}
     assert stage.observed.panel("queues", "Quota used by tenant")["team"] > 0

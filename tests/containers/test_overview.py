@@ -168,7 +168,7 @@ def a_gpu_is_lost(stage):
     stage.names("GPU", worker="worker-gpu")
     rows = stage.shows("Firing alerts", lambda rows: any(row["alertname"] == "RoostGpuLost" for row in rows))
     [row] = [row for row in rows if row["alertname"] == "RoostGpuLost"]
-    assert (row["worker"], row["remedy"].partition("#")[0]) == ("worker-gpu", "docs/gpus.md")
+    assert (row["worker"], row["remedy"]) == ("worker-gpu", "A lost GPU")
 
 
 def a_worker_keeps_dying(stage):

@@ -7,6 +7,7 @@ import re
 import ssl
 import subprocess
 import sys
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Mapping
@@ -238,11 +239,14 @@ def test_a_second_project_joins_from_its_own_network_and_serves(secure_stack: St
         assert eventually(worker_that_answers, what="a restart without a valid token") == "second"
 
         second.compose("down")
+        restarted_at = time.time()
         settings["ROOST_JOIN"] = first.execute("join-token", "create", service="enrolment").strip()
         del settings["ROOST_ADVERTISE_HOST"], settings["ROOST_NODE_ID"]
         second.start()
         assert eventually(worker_that_answers, what="a worker without an address") == "second"  # its volume has kept the name
         assert NO_ADDRESS in second.compose("logs", "worker-1")
+        running_s = f'time() - process_start_time_seconds{{job="roost-worker", instance="second"}} < time() - {restarted_at}'
+        eventually(lambda: first.value(running_s), what="its metrics through the gateway")
     except AssertionError as failure:
         failure.add_note(second.logs())
         raise

@@ -9,6 +9,7 @@ from functools import partial
 from http.client import HTTPConnection, HTTPSConnection
 
 import grpc
+import httpx
 import pytest
 from certificates import NEEDS_OPENSSL, identity_certificate
 from hang_timeout import HANG_TIMEOUT_S
@@ -66,6 +67,12 @@ class Site(Cluster):
             text = response.read().decode()
             return response.getheader("x-roost-worker") if response.status == 200 else text
 
+    def scrape(self, worker, user):
+        url = f"https://localhost:{self.metrics_ports['gateway']}/metrics/workers/{worker}"
+        headers = {"authorization": f"Bearer {self.tokens[user]}"} if user else {}
+        context = ssl.create_default_context(cafile=self.folder / "authority.pem")
+        return httpx.get(url, headers=headers, verify=context, timeout=HANG_TIMEOUT_S, trust_env=False)
+
     def kill(self, name):
         self.processes[name].kill()
         self.processes[name].wait()
@@ -94,16 +101,19 @@ def site(tmp_path):
 @pytest.mark.e2e
 def test_two_gateways_keep_their_connections_without_the_coordinator(site):
     site.coordinator("--tenants=tenants")
-    site.gateway("--tokens=tokens", "--tenants=tenants", *site.tls_flags("gateway")[:2])
+    site.gateway("--tokens=tokens", "--tenants=tenants", "--metrics-tls", *site.tls_flags("gateway")[:2])
     site.gateway(name="second")
     site.worker("home")
     site.await_reach("home", "dial_out")
     assert [site.chat(user="rita"), site.chat(user="rita", service_tier="flex"), site.chat("second")] == ["home"] * 3
     assert "simulated" in site.roost("logs", "small", certificate="operator").stderr  # only the worker knows that
     wait_until(lambda: site.log("home").count("dialled_out") == 2)
+    assert site.scrape("nobody", "prometheus").status_code == 404
 
     site.kill("coordinator")
     assert [site.chat(user="rita"), site.chat("second")] == ["home"] * 2
+    assert 'worker="home"' in site.scrape("home", "prometheus").text
+    assert [site.scrape("home", user).status_code for user in ("rita", "")] == [403, 401]
 
     port = site.ports["coordinator"]
     site.coordinator(f"--port={port}")

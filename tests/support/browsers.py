@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium-headless-shell", "chromium", "google-chrome"))), None)
 PICTURES = Path(__file__).parents[2] / "docs/pictures"
-IN_DOCUMENTS = {"console-thousand", "console-playground", "console-models"}
+IN_DOCUMENTS = {"console-playground", "console-models"}
 MARKUP = "<img src=x onerror=alert(1)>"
 
 IN_BROWSER = [pytest.mark.xdist_group("browser"), pytest.mark.skipif(BROWSER is None, reason="needs Chromium")]

@@ -360,7 +360,8 @@ async def test_expiring_certificates_and_missing_files_are_reported(cluster: Sta
     ("status", "expected"),
     [
         (ModelStatus("gemma", ModelPhase.LOADING, GB, ready_in_s=5.0), []),
-        (ModelStatus("gemma", ModelPhase.LOADING, GB, ready_in_s=40.0, overdue_s=40.0), ["gemma on worker-1.* 40 s"]),
+        (ModelStatus("gemma", ModelPhase.LOADING, GB, ready_in_s=40.0, overdue_s=40.0), []),  # a first load
+        (ModelStatus("gemma", ModelPhase.LOADING, GB, ready_in_s=400.0, overdue_s=400.0), ["gemma on worker-1.* 400 s"]),
         (ModelStatus("gemma", ModelPhase.READY, GB, in_flight=4, queued=1, overdue_s=40.0), ["gemma on worker-1"]),
         (ModelStatus("gemma", ModelPhase.READY, GB, in_flight=4, overdue_s=40.0), []),
     ],

@@ -187,6 +187,7 @@ metadata:
 spec:
   replicas: 2
   strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 0}} # a new pod may be unable to get the keys
+  minReadySeconds: 30 # until a lone coordinator is back from the same upgrade; a pod of 0.5.0 does not wait to store its usage records
   selector:
     matchLabels:
       app.kubernetes.io/name: roost

@@ -59,6 +59,7 @@ tests:
               summary: The tokens file of coordinator is missing or has an error.
               description: Only valid lines of a tokens file count; a models or tenants file keeps its last valid content. The log names the error.
               runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=8
 
   - name: a coordinator that is down fires after 15 s, whatever its job is called; unrelated targets do not
     interval: 5s
@@ -76,6 +77,7 @@ tests:
               summary: Coordinator coordinator is down.
               description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
               runbook_url: docs/operations.md#when-a-process-fails
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
 
   - name: one dead worker of three, then none alive
     interval: 5s
@@ -92,6 +94,7 @@ tests:
               summary: 1 worker(s) are dead according to coordinator.
               description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
               runbook_url: docs/operations.md#when-a-process-fails
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
       - {eval_time: 110s, alertname: RoostNoLiveWorkers}
       - eval_time: 150s
         alertname: RoostNoLiveWorkers
@@ -101,6 +104,7 @@ tests:
               summary: coordinator has no live workers.
               description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
               runbook_url: docs/operations.md#when-a-process-fails
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
 
   - name: a dead worker is named
     interval: 5s
@@ -117,6 +121,7 @@ tests:
               summary: Worker gpu-2 is dead according to coordinator.
               description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
               runbook_url: docs/operations.md#when-a-process-fails
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
 
   - name: a worker that is gone, and one that lost its coordinator
     interval: 5s
@@ -134,6 +139,7 @@ tests:
               summary: Worker worker-1 cannot be scraped.
               description: Scrapes have failed for 30 s. The process or its network is down.
               runbook_url: docs/operations.md#when-a-process-fails
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
       - eval_time: 60s
         alertname: RoostWorkerDisconnected
         exp_alerts:
@@ -142,6 +148,7 @@ tests:
               summary: Worker worker-2 is disconnected from its coordinator.
               description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
               runbook_url: docs/operations.md#when-a-process-fails
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
 
   - name: a gateway that is down, and a database that fails
     interval: 5s
@@ -159,6 +166,7 @@ tests:
               summary: Gateway gateway is down.
               description: Scrapes have failed for 15 s. Its clients get no answer, and no panel counts their errors.
               runbook_url: docs/dashboards.md#a-gateway-is-down
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=2
       - eval_time: 90s
         alertname: RoostDatabaseFailing
         exp_alerts:
@@ -167,6 +175,7 @@ tests:
               summary: Coordinator coordinator cannot use its database.
               description: Requests are served, but keys, tenants and models cannot be changed, and usage records wait on disk.
               runbook_url: docs/dashboards.md#the-database-fails
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=3
 
   - name: clients' errors count, but neither their own mistakes nor the attempts behind them
     interval: 5s
@@ -196,6 +205,7 @@ tests:
               summary: 5% of clients' requests fail, most often for a.
               description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
               runbook_url: docs/dashboards.md#requests-fail
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
 
   - name: clients that bypass an idle gateway fail
     interval: 5s
@@ -217,6 +227,7 @@ tests:
               summary: 50% of the attempts to run a request fail at a worker or a scheduler.
               description: If "Failed requests" is 0, retries hide them, or their clients bypass the gateways.
               runbook_url: docs/dashboards.md#requests-fail
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
 
   - name: rejections fire before the failed attempts that they silence
     interval: 5s
@@ -234,6 +245,7 @@ tests:
               summary: 25% of Schedule calls are rejected.
               description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
               runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=8
 
   - name: a tenant whose requests wait long fires, and one with a single cold start does not
     interval: 5s
@@ -261,6 +273,7 @@ tests:
               summary: Over a quarter of the requests of the tenant flood wait more than 10 s to start.
               description: They wait in a queue or for a load. "Queued requests by tenant" shows who fills the queue.
               runbook_url: docs/dashboards.md#requests-wait
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=9
       - eval_time: 12m
         alertname: RoostFirstTokenSlow
         exp_alerts:
@@ -269,6 +282,7 @@ tests:
               summary: Over a quarter of the requests get their first token after more than 30 s.
               description: The panel "Wait by phase" says whether they wait in a queue, for a load or for their prefill.
               runbook_url: docs/dashboards.md#requests-wait
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=9
 
   - name: a queue that stays long fires; one that shrinks does not
     interval: 5s
@@ -290,6 +304,7 @@ tests:
               summary: 28 requests wait for a, and the queue does not shrink.
               description: The panel "Queued requests by place" says what they lack.
               runbook_url: docs/dashboards.md#requests-wait
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=9
 
   - name: dips of single samples do not hide a long queue
     interval: 5s
@@ -305,6 +320,7 @@ tests:
               summary: 36 requests wait for a, and the queue does not shrink.
               description: The panel "Queued requests by place" says what they lack.
               runbook_url: docs/dashboards.md#requests-wait
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=9
 
   - name: a rarely used model that always fails fires beside a busy one that rarely does
     interval: 5s
@@ -319,8 +335,9 @@ tests:
           - exp_labels: {severity: warning, model: rare}
             exp_annotations:
               summary: 100% of the requests for rare fail.
-              description: The panel "Failed requests by reason" says why.
+              description: The panel "Failed requests by reason" says why, and "Problems" shows whether the model's loads fail.
               runbook_url: docs/dashboards.md#requests-fail
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
 
   - name: a lost GPU fires with the driver's message, until it is back
     interval: 5s
@@ -338,6 +355,7 @@ tests:
               summary: "worker-1 has lost a GPU: gpu0: NVML: GPU is lost"
               description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
               runbook_url: docs/gpus.md#a-lost-gpu
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=10
       - {eval_time: 4m30s, alertname: RoostGpuLost}
 
   - name: a stopped rollout names its model and its worker
@@ -354,6 +372,7 @@ tests:
               summary: chat worked, and now fails on worker-1
               description: Its other replicas keep serving. `roost models history` has the error; correct or undo the change.
               runbook_url: docs/operations.md#rollouts
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=11
       - {eval_time: 4m30s, alertname: RoostRolloutStopped}
 
   - name: loads that keep failing name the model and the worker, until one works
@@ -376,7 +395,17 @@ tests:
               summary: worker-1 failed to load new.
               description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost models show` has the cause.
               runbook_url: docs/dashboards.md#requests-fail
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
       - {eval_time: 15m, alertname: RoostModelLoadsFailing}
+
+  - name: a model that was repaired is not pending again once it is unloaded
+    interval: 5s
+    input_series:
+      - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x60}
+      - {series: 'roost_model_loads_total{instance="10.0.0.1",model="new",result="failed"}', values: 0x5 1x55}
+      - {series: 'roost_model_loads_total{instance="10.0.0.1",model="new",result="ok"}', values: 0x10 1x50}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 3m, exp_samples: []}
 
   - name: a worker that keeps loading fires; one with a single long load does not
     interval: 5s
@@ -403,6 +432,7 @@ tests:
               summary: worker-1 spends 80% of its time loading models.
               description: More models are in use than its memory holds, so they evict each other.
               runbook_url: docs/dashboards.md#workers-keep-loading-models
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=13
 
   - name: prompt reuse that collapses fires; a model that never had any does not
     interval: 5s
@@ -427,6 +457,7 @@ tests:
               summary: The prompt cache hit rate of a has fallen to 0%.
               description: Its prompts are computed again, which slows every turn. "Prompt cache misses by reason" says why.
               runbook_url: docs/dashboards.md#prompts-are-computed-again
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=14
 
   - name: a throttled worker fires; one that is busier, or has other hardware, does not
     interval: 5s
@@ -458,6 +489,7 @@ tests:
               summary: worker-2 takes 1.5 times as long for a token of a as its fastest peer.
               description: It has the same hardware and no more work, so it is throttled, shares its machine, or has a part of the model in RAM.
               runbook_url: docs/dashboards.md#one-worker-is-slow
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=15
 
   - name: a control plane that is late
     interval: 5s
@@ -483,6 +515,7 @@ tests:
               summary: The event loop of coordinator is late by 1.09s.
               description: The loop is blocked or short of CPU. Reports, heartbeats and tokens are delayed by the same amount.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
       - eval_time: 4m
         alertname: RoostDecisionsSlow
         exp_alerts:
@@ -491,6 +524,7 @@ tests:
               summary: coordinator takes 9.95ms for a decision (p99).
               description: A decision normally takes microseconds. The CPU is saturated, or the cluster is unusually large.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
       - eval_time: 90s
         alertname: RoostReportsStale
         exp_alerts:
@@ -499,6 +533,7 @@ tests:
               summary: coordinator schedules with reports that are 4s old.
               description: Workers report every second, but a live worker's latest report is more than 3 s old.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
       - eval_time: 90s
         alertname: RoostReportsInvalid
         exp_alerts:
@@ -507,6 +542,7 @@ tests:
               summary: coordinator receives invalid worker reports.
               description: They come from a worker of another version, or another program calling ReportLoad. The coordinator's log names the field.
               runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=8
       - eval_time: 90s
         alertname: RoostLogsLost
         exp_alerts:
@@ -515,6 +551,7 @@ tests:
               summary: worker-1 cannot write its log file.
               description: The disk is full or the path is not writable; the log goes to standard error instead.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
 
   # One request a second, one of sixty decisions slow; the event loop late by 0.15 s four times a minute.
   - name: occasional slow decisions and short stalls do not fire
@@ -556,6 +593,7 @@ tests:
               summary: Worker a has restarted 3 times in 10 minutes.
               description: It crashes or is killed, most often for lack of memory. Its models load again each time.
               runbook_url: docs/dashboards.md#a-worker-or-a-scheduler-is-down
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
       - eval_time: 11m
         alertname: RoostWorkerNotCallable
         exp_alerts:
@@ -564,6 +602,7 @@ tests:
               summary: No gateway can call the worker b.
               description: It reports, but gets no requests. `roost state` has the reason and the remedy.
               runbook_url: docs/cluster.md#networks
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=5
       - eval_time: 11m
         alertname: RoostLoadOverdue
         exp_alerts:
@@ -572,6 +611,7 @@ tests:
               summary: m takes far longer than usual to load on c.
               description: Its server hangs, or waits for memory that an endless request holds. `roost logs` has the server's output.
               runbook_url: docs/dashboards.md#a-load-is-overdue
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=12
       - eval_time: 11m
         alertname: RoostGpuLost
         exp_alerts:
@@ -580,18 +620,30 @@ tests:
               summary: "d has lost a GPU: see `roost state`"
               description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
               runbook_url: docs/gpus.md#a-lost-gpu
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=10
 
-  - name: a disk that stays full
+  - name: a disk that stays full, and that two workers share
     interval: 5s
     input_series:
       - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x150}
-      - {series: 'roost_disk_free_bytes{instance="10.0.0.1"}', values: 64000000x150}
+      - {series: 'roost_worker_info{instance="10.0.0.2",worker="worker-2",hardware="L4"}', values: 1x150}
+      - {series: 'roost_disk_free_bytes{instance="10.0.0.1",disk="a"}', values: 64000000x150}
+      - {series: 'roost_disk_free_bytes{instance="10.0.0.2",disk="a"}', values: 63000000x150}
+      - {series: 'process_start_time_seconds{instance="10.0.0.1"}', values: 1x150}
+      - {series: 'process_start_time_seconds{instance="10.0.0.2"}', values: 2x150}
     alert_rule_test:
       - eval_time: 11m
         alertname: RoostDiskFull
         exp_alerts:
-          - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1}
+          - exp_labels: {severity: warning, instance: 10.0.0.2, worker: worker-2, disk: a, repeats: "true"}
+            exp_annotations:
+              summary: worker-2 has only 63MB of free disk space.
+              description: Its downloads fail, and it saves no conversations.
+              runbook_url: docs/storage.md#free-disk-space
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=6
+          - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1, disk: a}
             exp_annotations:
               summary: worker-1 has only 64MB of free disk space.
               description: Its downloads fail, and it saves no conversations.
               runbook_url: docs/storage.md#free-disk-space
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=6

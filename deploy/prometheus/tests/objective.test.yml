@@ -43,6 +43,7 @@ tests:
               summary: 20% of requests failed in the last 5 minutes, and the 1-hour error rate is too high.
               description: At this rate the monthly error budget lasts 2 days.
               runbook_url: docs/dashboards.md#requests-fail
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
       - {eval_time: 130m, alertname: RoostErrorBudgetBurning}
 
   - name: a slower leak fires within hours
@@ -60,6 +61,7 @@ tests:
               summary: 10% of requests failed in the last 30 minutes, and the 6-hour error rate is too high.
               description: At this rate the monthly error budget lasts 5 days.
               runbook_url: docs/dashboards.md#requests-fail
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
 
   - name: a lone caller whose every request fails after 6 minutes, for a load that fails
     interval: 30s

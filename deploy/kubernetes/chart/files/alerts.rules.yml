@@ -1,5 +1,6 @@
 # Roost alerts. critical: requests are failing or about to fail. warning: investigate today.
 # Targets are identified by their roost_build_info over the last day, so jobs may have any name.
+# `runbook_url` is a section of the manual. `remedy_url` links to its copy in Grafana, whose panel has the number given here.
 # Alerts that one cause raises together are reduced to one by the inhibit rules of ../../alertmanager/alertmanager.yml.
 groups:
   - name: roost-availability
@@ -17,6 +18,7 @@ groups:
           summary: Coordinator {{ $labels.instance }} is down.
           description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
           runbook_url: docs/operations.md#when-a-process-fails
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
       - alert: RoostGatewayDown
         expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="gateway"}[1d]) unless on (instance) instance:roost_starting:info
         for: 15s
@@ -25,6 +27,7 @@ groups:
           summary: Gateway {{ $labels.instance }} is down.
           description: Scrapes have failed for 15 s. Its clients get no answer, and no panel counts their errors.
           runbook_url: docs/dashboards.md#a-gateway-is-down
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=2'
       - alert: RoostDatabaseFailing
         expr: roost_database_failing == 1
         for: 1m
@@ -33,6 +36,7 @@ groups:
           summary: Coordinator {{ $labels.instance }} cannot use its database.
           description: Requests are served, but keys, tenants and models cannot be changed, and usage records wait on disk.
           runbook_url: docs/dashboards.md#the-database-fails
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=3'
       - alert: RoostNoLiveWorkers
         # Workers need a while to join a scheduler that has just started.
         expr: |
@@ -44,6 +48,7 @@ groups:
           summary: "{{ $labels.instance }} has no live workers."
           description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
           runbook_url: docs/operations.md#when-a-process-fails
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
       - alert: RoostWorkerDead
         # A coordinator of release 0.4.0 has only their number.
         expr: count by (instance, worker) (roost_worker_alive == 0) or on (instance) sum by (instance) (roost_workers{liveness="dead"}) > 0
@@ -52,6 +57,7 @@ groups:
           summary: "{{ with $labels.worker }}Worker {{ . }} is{{ else }}{{ $value }} worker(s) are{{ end }} dead according to {{ $labels.instance }}."
           description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
           runbook_url: docs/operations.md#when-a-process-fails
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
       - alert: RoostWorkerUnreachable
         expr: |
           (up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="worker"}[1d]) unless on (instance) instance:roost_starting:info)
@@ -62,6 +68,7 @@ groups:
           summary: Worker {{ $labels.worker }} cannot be scraped.
           description: Scrapes have failed for 30 s. The process or its network is down.
           runbook_url: docs/operations.md#when-a-process-fails
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
       - alert: RoostWorkerRestarting
         expr: max by (worker) (roost_worker_problem{problem="restarted"}) >= 3
         labels: {severity: warning}
@@ -69,6 +76,7 @@ groups:
           summary: Worker {{ $labels.worker }} has restarted {{ $value }} times in 10 minutes.
           description: It crashes or is killed, most often for lack of memory. Its models load again each time.
           runbook_url: docs/dashboards.md#a-worker-or-a-scheduler-is-down
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=4'
       - alert: RoostWorkerNotCallable
         expr: max by (worker) (roost_worker_problem{problem="unreachable"})
         for: 2m
@@ -77,14 +85,25 @@ groups:
           summary: No gateway can call the worker {{ $labels.worker }}.
           description: It reports, but gets no requests. `roost state` has the reason and the remedy.
           runbook_url: docs/cluster.md#networks
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=5'
       - alert: RoostDiskFull
-        expr: (roost_disk_free_bytes < 1e9) * on (instance) group_left (worker) instance:roost_worker:info
+        # Of the workers that share a disk, all but the oldest get the label `repeats`, by which Alertmanager leaves them out.
+        expr: |
+          (
+            label_replace(
+              roost_disk_free_bytes < 1e9
+                and on (instance) process_start_time_seconds
+                unless on (instance) bottomk by (disk) (1, process_start_time_seconds + on (instance) group_left (disk) 0 * roost_disk_free_bytes),
+              "repeats", "true", "", ""
+            ) or on (instance) roost_disk_free_bytes < 1e9
+          ) * on (instance) group_left (worker) instance:roost_worker:info
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.worker }} has only {{ $value | humanize }}B of free disk space."
           description: Its downloads fail, and it saves no conversations.
           runbook_url: docs/storage.md#free-disk-space
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=6'
       - alert: RoostWorkerDisconnected
         expr: (roost_decider_connected == 0) * on (instance) group_left (worker) instance:roost_worker:info
         for: 15s
@@ -93,6 +112,7 @@ groups:
           summary: Worker {{ $labels.worker }} is disconnected from its {{ $labels.decider }}.
           description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
           runbook_url: docs/operations.md#when-a-process-fails
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
 
   - name: roost-requests
     rules:
@@ -107,6 +127,7 @@ groups:
             , most often for {{ .Labels.model }}{{ end }}.
           description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
           runbook_url: docs/dashboards.md#requests-fail
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostModelFailing
         # Other models' traffic can keep the cluster's error rate low.
         expr: |
@@ -119,12 +140,14 @@ groups:
             / sum by (model) (increase(roost_gateway_model_requests_total{outcome=~"ok|failed"}[30m])) == 1
             and sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[15m])) > 0
             and sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[15m] offset 15m)) > 0
+            unless on (model) ALERTS{alertname="RoostModelLoadsFailing", alertstate="firing"}
         for: 4m # longer than one burst of retries stays in the last window
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.model }} fail."
-          description: The panel "Failed requests by reason" says why.
+          description: The panel "Failed requests by reason" says why, and "Problems" shows whether the model's loads fail.
           runbook_url: docs/dashboards.md#requests-fail
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostAttemptsFailing
         # This also covers clients that bypass the gateways, and errors that a retry hides.
         expr: |
@@ -136,6 +159,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the attempts to run a request fail at a worker or a scheduler."
           description: If "Failed requests" is 0, retries hide them, or their clients bypass the gateways.
           runbook_url: docs/dashboards.md#requests-fail
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostRefusalsHigh
         # Unlike RoostAttemptsFailing, this counts callers' own mistakes. alertmanager.yml sends only one of the two.
         expr: cluster:roost_refusals:ratio_rate1m > 0.05 and sum(increase(roost_refusals_total[5m])) >= 20
@@ -145,6 +169,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of Schedule calls are rejected."
           description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
           runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=8'
       - alert: RoostClientsWaiting
         # The minimum keeps one user's cold start from counting.
         expr: |
@@ -156,6 +181,7 @@ groups:
           summary: Over a quarter of the requests of the tenant {{ $labels.tenant }} wait more than 10 s to start.
           description: They wait in a queue or for a load. "Queued requests by tenant" shows who fills the queue.
           runbook_url: docs/dashboards.md#requests-wait
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=9'
       - alert: RoostFirstTokenSlow
         expr: |
           cluster:roost_late_first_tokens:increase5m >= 5
@@ -166,6 +192,7 @@ groups:
           summary: Over a quarter of the requests get their first token after more than 30 s.
           description: The panel "Wait by phase" says whether they wait in a queue, for a load or for their prefill.
           runbook_url: docs/dashboards.md#requests-wait
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=9'
       - alert: RoostQueueGrowing
         # Single samples of a busy queue vary too much to compare.
         expr: |
@@ -177,6 +204,7 @@ groups:
           summary: "{{ $value }} requests wait for {{ $labels.model }}, and the queue does not shrink."
           description: The panel "Queued requests by place" says what they lack.
           runbook_url: docs/dashboards.md#requests-wait
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=9'
 
   # Error budget burn rates; `cluster:roost_objective:ratio` in recording.rules.yml sets the SLO. At a burn rate of 14.4 the monthly budget
   # lasts 2 days, and at 6 it lasts 5 days. The short window resolves an alert soon after the errors stop.
@@ -194,6 +222,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 5 minutes, and the 1-hour error rate is too high."
           description: At this rate the monthly error budget lasts 2 days.
           runbook_url: docs/dashboards.md#requests-fail
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostErrorBudgetLeaking
         expr: |
           cluster:roost_errors:ratio_rate30m > 6 * (1 - scalar(cluster:roost_objective:ratio))
@@ -205,6 +234,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 30 minutes, and the 6-hour error rate is too high."
           description: At this rate the monthly error budget lasts 5 days.
           runbook_url: docs/dashboards.md#requests-fail
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
 
   - name: roost-models
     rules:
@@ -218,6 +248,7 @@ groups:
           summary: "{{ $labels.worker }} has lost a GPU: {{ $labels.problem }}"
           description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
           runbook_url: docs/gpus.md#a-lost-gpu
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=10'
       - alert: RoostRolloutStopped
         expr: (roost_rollout_stopped == 1) * on (instance) group_left (worker) instance:roost_worker:info
         labels: {severity: warning}
@@ -225,12 +256,14 @@ groups:
           summary: "{{ $labels.model }} worked, and now fails on {{ $labels.worker }}"
           description: Its other replicas keep serving. `roost models history` has the error; correct or undo the change.
           runbook_url: docs/operations.md#rollouts
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=11'
       - alert: RoostModelLoadsFailing
         # One burst of failures cannot outlast `for`, and a load that works ends the alert. The second part is for slow failures.
         expr: |
           (
             (
               sum by (instance, model) (increase(roost_model_loads_total{result="failed"}[5m])) > 0
+                  unless sum by (instance, model) (increase(roost_model_loads_total{result="ok"}[5m])) > 0
                 or sum by (instance, model) (increase(roost_model_loads_total{result="failed"}[45m])) > 0
                   and sum by (instance, model) (increase(roost_model_loads_total{result="failed"}[45m] offset 45m)) > 0
                   unless sum by (instance, model) (increase(roost_model_loads_total{result="ok"}[45m])) > 0
@@ -242,6 +275,7 @@ groups:
           summary: "{{ $labels.worker }} failed to load {{ $labels.model }}."
           description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost models show` has the cause.
           runbook_url: docs/dashboards.md#requests-fail
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostLoadOverdue
         expr: max by (worker, model) (roost_worker_problem{problem="load_overdue"})
         for: 10m # a first start may compile for minutes
@@ -250,6 +284,7 @@ groups:
           summary: "{{ $labels.model }} takes far longer than usual to load on {{ $labels.worker }}."
           description: Its server hangs, or waits for memory that an endless request holds. `roost logs` has the server's output.
           runbook_url: docs/dashboards.md#a-load-is-overdue
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=12'
       - alert: RoostCacheThrashing
         # One long load is no thrashing, and neither are loads into free memory.
         expr: |
@@ -264,6 +299,7 @@ groups:
           summary: "{{ $labels.worker }} spends {{ $value | humanizePercentage }} of its time loading models."
           description: More models are in use than its memory holds, so they evict each other.
           runbook_url: docs/dashboards.md#workers-keep-loading-models
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=13'
       - alert: RoostPromptReuseCollapsed
         expr: |
           model:roost_prompt_reuse:ratio < 0.5 * quantile_over_time(0.75, model:roost_prompt_reuse:ratio[1d])
@@ -274,6 +310,7 @@ groups:
           summary: The prompt cache hit rate of {{ $labels.model }} has fallen to {{ $value | humanizePercentage }}.
           description: Its prompts are computed again, which slows every turn. "Prompt cache misses by reason" says why.
           runbook_url: docs/dashboards.md#prompts-are-computed-again
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=14'
       - alert: RoostWorkerSlow
         # Only workers with the same hardware are compared. One that generates more than the others is slow because it is busy.
         expr: |
@@ -287,6 +324,7 @@ groups:
           summary: "{{ $labels.worker }} takes {{ $value | printf \"%.1f\" }} times as long for a token of {{ $labels.model }} as its fastest peer."
           description: It has the same hardware and no more work, so it is throttled, shares its machine, or has a part of the model in RAM.
           runbook_url: docs/dashboards.md#one-worker-is-slow
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=15'
 
   - name: roost-control-plane
     rules:
@@ -299,6 +337,7 @@ groups:
           summary: The event loop of {{ $labels.instance }} is late by {{ $value | humanizeDuration }}.
           description: The loop is blocked or short of CPU. Reports, heartbeats and tokens are delayed by the same amount.
           runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=16'
       - alert: RoostDecisionsSlow
         expr: instance:roost_decision_seconds:p99_rate1m > 0.005 and instance:roost_decision_seconds:rate1m > 0.01
         for: 2m
@@ -307,6 +346,7 @@ groups:
           summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} for a decision (p99)."
           description: A decision normally takes microseconds. The CPU is saturated, or the cluster is unusually large.
           runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=16'
       - alert: RoostReportsStale
         expr: roost_report_age_seconds > 3
         for: 1m
@@ -315,6 +355,7 @@ groups:
           summary: "{{ $labels.instance }} schedules with reports that are {{ $value | humanizeDuration }} old."
           description: Workers report every second, but a live worker's latest report is more than 3 s old.
           runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=16'
       - alert: RoostReportsInvalid
         expr: sum by (instance) (increase(roost_reports_total{result="invalid"}[5m])) > 0
         labels: {severity: warning}
@@ -322,6 +363,7 @@ groups:
           summary: "{{ $labels.instance }} receives invalid worker reports."
           description: They come from a worker of another version, or another program calling ReportLoad. The coordinator's log names the field.
           runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=8'
       - alert: RoostConfigFileBroken
         expr: max by (instance, file) (roost_config_file_broken) > 0
         for: 30s
@@ -330,6 +372,7 @@ groups:
           summary: The {{ $labels.file }} file of {{ $labels.instance }} is missing or has an error.
           description: Only valid lines of a tokens file count; a models or tenants file keeps its last valid content. The log names the error.
           runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=8'
       - alert: RoostLogsLost
         expr: sum by (instance) (increase(roost_log_write_errors_total[5m])) > 0
         labels: {severity: warning}
@@ -337,3 +380,4 @@ groups:
           summary: "{{ $labels.instance }} cannot write its log file."
           description: The disk is full or the path is not writable; the log goes to standard error instead.
           runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=16'

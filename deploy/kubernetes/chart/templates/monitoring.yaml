@@ -18,9 +18,9 @@ kind: ConfigMap
 metadata:
   name: {{ .Release.Name }}-dashboards
   labels: {{- merge (include "roost.labels" (dict "root" . "component" "grafana") | fromYaml) $extra (dict "grafana_dashboard" "1") | toYaml | nindent 4 }}
-data:
+data: # without indentation, since `kubectl apply` copies it into an annotation of at most 256 KiB
   {{- range $path, $_ := .Files.Glob "files/*.json" }}
-  roost-{{ base $path }}: {{ $.Files.Get $path | toJson }}
+  roost-{{ base $path }}: {{ $.Files.Get $path | fromJson | toRawJson | toJson }}
   {{- end }}
 {{- end }}
 {{- if .Values.podMonitors }}

@@ -1,11 +1,12 @@
 from dataclasses import replace
 
+import pytest
 from gpu_reports import GB, gpu_worker
 from tier_reports import tiered_worker
 
 from roost.cluster.memory.pools import Footprint
 from roost.cluster.models.replicas import merged
-from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, WorkerState
+from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.console.machines import machines_of
 from roost.console.snapshots import ConsoleSnapshot, ConsoleWorker
 from roost.console.view_model import build_frame
@@ -19,10 +20,20 @@ def held(machine):
     return {bar["name"]: [(block["name"], block["state"]) for block in bar["blocks"]] for bar in machine["bars"]}
 
 
+MEASURED = {"m": ModelTiming(load_time_s=1.0)}
+
+
+@pytest.mark.parametrize(("timings", "late_s", "is_shown"), [({}, 60.0, False), ({}, 400.0, True), (MEASURED, 60.0, True)])
+def test_a_slow_first_load_is_no_problem_and_neither_is_the_load_behind_it(timings, late_s, is_shown):
+    models = {name: ModelStatus(name, ModelPhase.LOADING, size, overdue_s=late_s) for name, size in (("m", GB), ("next", 0))}
+    [machine] = machines_of([live(WorkerState("w", models, timings=timings))])
+    assert machine["workers"][0]["problems"] == ([("load_overdue", "m"), ("load_overdue", "next")] if is_shown else [])
+
+
 def test_each_replica_is_on_its_own_cards_with_its_own_state():
     first = ModelStatus("m", ModelPhase.READY, GB, in_flight=2, footprint=Footprint(1, GB, 0, (0,)))
     second = ModelStatus("m#2 ", ModelPhase.LOADING, 2 * GB, footprint=Footprint(2, GB, 0, (1, 2)), overdue_s=9.0)
-    [machine] = machines_of([live(replace(gpu_worker("w", 3), models={"m": merged([first, second])}))])
+    [machine] = machines_of([live(replace(gpu_worker("w", 3), models={"m": merged([first, second])}, timings=MEASURED))])
     assert held(machine) == {"gpu0": [("m #1", "busy")], "gpu1": [("m #2", "overdue")], "gpu2": [("m #2", "overdue")], "RAM": []}
     assert machine["workers"][0]["problems"] == [("load_overdue", "m")]
 

@@ -14,6 +14,7 @@ from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
 from roost.cluster.models.replica_names import label_of, model_of
 from roost.cluster.models.replicas import labelled
+from roost.cluster.problems import is_overdue
 from roost.cluster.reach import REMEDY, UNREACHABLE, is_called_directly, status_of
 from roost.cluster.readiness import BLOCKED, blocked_remedy
 from roost.cluster.worker_state import CacheCounters, Liveness, WorkerState
@@ -109,7 +110,7 @@ def _check_replicas(state: WorkerState) -> Iterator[Finding]:
                 f"{label_of(name)} has failed on {state.node_id}: {failure.why}",
                 f"see `roost logs {model}`; `roost unpin {model}` ends the attempts of a pin",
             )
-    for label, status in [each for each in labelled(state.models) if each[1].overdue_s]:
+    for label, status in [each for each in labelled(state.models) if is_overdue(state, each[1])]:
         place = f"{label} on {state.node_id}"
         if not status.is_ready and status.size_bytes:
             fix = f"see `roost logs {model_of(status.name)}`; the worker gives up at its --load-timeout"

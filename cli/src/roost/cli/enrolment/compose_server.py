@@ -30,9 +30,11 @@ from roost.cluster.reach import NO_ADDRESS
 from roost.service.files import SHARED
 from roost.service.process.addresses import join
 from roost.service.rpc.server_tls import server_context
+from roost.service.telemetry.exposition import WORKERS_PATH
 
 SERVICES: Final = ("coordinator", "gateway", "worker-1", "worker-2", "worker-3", "sidecar-1", "sidecar-2", "sidecar-3")
 TARGETS_FILE: Final = Path("/var/lib/roost/state/joined.json")
+GATEWAY_METRICS: Final = "gateway:9180"
 POLL_S: Final = 2.0
 
 
@@ -45,13 +47,18 @@ def config_of(environment: Mapping[str, str]) -> FirstMachineConfig:
     return FirstMachineConfig.model_validate({**INIT_DEFAULTS, **ports, "name": "coordinator", "hosts": (host,), "services": SERVICES})
 
 
+def _target(name: str, host: str, metrics_port: int) -> dict[str, object]:
+    if host == NO_ADDRESS:
+        return {"targets": [GATEWAY_METRICS], "labels": {"instance": name, "__metrics_path__": f"{WORKERS_PATH}{name}"}}
+    return {"targets": [join(host, metrics_port)], "labels": {"instance": name}}
+
+
 async def _list_targets(folder: StateFolder, metrics_port: int) -> None:
     """Keep the joined workers in TARGETS_FILE. `roost nodes remove` runs in another process, so this polls."""
     written = None
     while True:
         with folder.registry() as registry:
-            nodes = {name: node for name, node in registry.nodes.items() if node.hosts[0] != NO_ADDRESS}
-        targets = [{"targets": [join(node.hosts[0], metrics_port)], "labels": {"instance": name}} for name, node in nodes.items()]
+            targets = [_target(name, node.hosts[0], metrics_port) for name, node in registry.nodes.items()]
         if targets != written:
             replace_file(TARGETS_FILE, json.dumps(targets), SHARED)
             written = targets

@@ -24,6 +24,7 @@ from roost.cluster.models.replicas import labelled
 from roost.cluster.models.tier_use import fetched_share
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.names import printable
+from roost.cluster.problems import is_overdue
 from roost.cluster.reach import REMEDY, UNREACHABLE, describe_address, status_of
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, WorkerState
 from roost.service.catalogue_file import truncate_names
@@ -164,7 +165,7 @@ def _resident(label: str, model: ModelStatus, state: WorkerState) -> str:
     if label != model.name and (model.in_flight or model.queued):
         text += f" ({model.in_flight} running, {model.queued} queued)"
     if model.phase is not ModelPhase.READY:
-        text += " (loading, overdue)" if model.overdue_s else " (loading)"
+        text += " (loading, overdue)" if is_overdue(state, model) else " (loading)"
     if model.is_pinned:
         text += " (pinned)"
     elif model.is_protected:

@@ -279,4 +279,4 @@ def _verdicts(entry: ConfigEntry, *, is_one_machine: bool) -> Iterator[str]:
     for worker, why in sorted(entry.refusals.items()):
         by_reason.setdefault(why, []).append(worker)
     for why, workers in by_reason.items():
-        yield f"Cannot: {', '.join(truncate_names(workers))} ({why})"
+        yield f"Cannot serve it: {', '.join(truncate_names(workers))} ({why})"

@@ -9,7 +9,7 @@ from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
 from roost.cluster.models.replica_names import label_of
 from roost.cluster.models.replicas import labelled
 from roost.cluster.models.tiers import StorageTier
-from roost.cluster.problems import problems_of
+from roost.cluster.problems import is_overdue, problems_of
 from roost.cluster.reach import status_of
 from roost.cluster.worker_state import Liveness, ModelStatus, WorkerState
 from roost.console.snapshots import ConsoleWorker
@@ -130,7 +130,7 @@ def _replicas(state: WorkerState) -> Iterator[_Replica]:
         return Block(name=name, worker=state.node_id, bytes=size_bytes, state=what, running=0, queued=0, is_pinned=False)
 
     for name, status in labelled(state.models):
-        found = block(name, status.size_bytes, _state_of(status))
+        found = block(name, status.size_bytes, _state_of(state, status))
         found.update({"running": status.in_flight, "queued": status.queued, "is_pinned": status.is_pinned})
         yield _Replica(found, status.footprint)
     for name, stored in state.stored.items():
@@ -138,8 +138,8 @@ def _replicas(state: WorkerState) -> Iterator[_Replica]:
             yield _Replica(block(label_of(name), stored.size_bytes, "asleep"), stored.footprint)
 
 
-def _state_of(status: ModelStatus) -> str:
-    if status.overdue_s:
+def _state_of(state: WorkerState, status: ModelStatus) -> str:
+    if is_overdue(state, status):
         return "overdue"
     if status.is_ready:
         return "busy" if status.in_flight or status.background else "idle"

@@ -193,6 +193,45 @@ MOBILITY_NONE: Mobility.ValueType  # 2
 Global___Mobility: _TypeAlias = Mobility  # noqa: Y015
 
 @_typing.final
+class GetMetricsRequest(_message.Message):
+    """Asks for a worker's metrics."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetMetricsRequest: _TypeAlias = GetMetricsRequest  # noqa: Y015
+
+@_typing.final
+class GetMetricsResponse(_message.Message):
+    """A worker's metrics."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GZIPPED_TEXT_FIELD_NUMBER: _builtins.int
+    gzipped_text: _builtins.bytes
+    """In Prometheus's text format 0.0.4, compressed with gzip."""
+    def __init__(
+        self,
+        *,
+        gzipped_text: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gzipped_text", b"gzipped_text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetMetricsResponse: _TypeAlias = GetMetricsResponse  # noqa: Y015
+
+@_typing.final
 class GenerateRequest(_message.Message):
     """A generation or embedding request."""
 

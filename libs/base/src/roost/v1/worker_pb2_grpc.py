@@ -110,6 +110,11 @@ class WorkerStub:
                 request_serializer=roost_dot_v1_dot_worker__pb2.GetLogsRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_worker__pb2.GetLogsResponse.FromString,
                 _registered_method=True)
+        self.GetMetrics = channel.unary_unary(
+                '/roost.v1.Worker/GetMetrics',
+                request_serializer=roost_dot_v1_dot_worker__pb2.GetMetricsRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_worker__pb2.GetMetricsResponse.FromString,
+                _registered_method=True)
 
 
 class WorkerServicer:
@@ -224,6 +229,13 @@ class WorkerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetMetrics(self, request, context):
+        """Returns what the worker's /metrics has, so that a gateway can serve that for a worker without an open port.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_WorkerServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -301,6 +313,11 @@ def add_WorkerServicer_to_server(servicer, server):
                     servicer.GetLogs,
                     request_deserializer=roost_dot_v1_dot_worker__pb2.GetLogsRequest.FromString,
                     response_serializer=roost_dot_v1_dot_worker__pb2.GetLogsResponse.SerializeToString,
+            ),
+            'GetMetrics': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetMetrics,
+                    request_deserializer=roost_dot_v1_dot_worker__pb2.GetMetricsRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_worker__pb2.GetMetricsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -709,6 +726,33 @@ class Worker:
             '/roost.v1.Worker/GetLogs',
             roost_dot_v1_dot_worker__pb2.GetLogsRequest.SerializeToString,
             roost_dot_v1_dot_worker__pb2.GetLogsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetMetrics(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Worker/GetMetrics',
+            roost_dot_v1_dot_worker__pb2.GetMetricsRequest.SerializeToString,
+            roost_dot_v1_dot_worker__pb2.GetMetricsResponse.FromString,
             options,
             channel_credentials,
             insecure,

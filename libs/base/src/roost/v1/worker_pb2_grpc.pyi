@@ -69,6 +69,8 @@ class WorkerStub:
     """Streams a file that the worker has fetched for a model of its catalogue. INVALID_ARGUMENT: it has no such file."""
     GetLogs: _grpc.UnaryStreamMultiCallable[_worker_pb2.GetLogsRequest, _worker_pb2.GetLogsResponse]
     """Streams recent output of the process that the worker started for a model. The log outlives the process."""
+    GetMetrics: _grpc.UnaryUnaryMultiCallable[_worker_pb2.GetMetricsRequest, _worker_pb2.GetMetricsResponse]
+    """Returns what the worker's /metrics has, so that a gateway can serve that for a worker without an open port."""
 
 @_typing.type_check_only
 class WorkerAsyncStub(WorkerStub):
@@ -111,6 +113,8 @@ class WorkerAsyncStub(WorkerStub):
     """Streams a file that the worker has fetched for a model of its catalogue. INVALID_ARGUMENT: it has no such file."""
     GetLogs: _aio.UnaryStreamMultiCallable[_worker_pb2.GetLogsRequest, _worker_pb2.GetLogsResponse]  # type: ignore[assignment]
     """Streams recent output of the process that the worker started for a model. The log outlives the process."""
+    GetMetrics: _aio.UnaryUnaryMultiCallable[_worker_pb2.GetMetricsRequest, _worker_pb2.GetMetricsResponse]  # type: ignore[assignment]
+    """Returns what the worker's /metrics has, so that a gateway can serve that for a worker without an open port."""
 
 class WorkerServicer(metaclass=_abc_1.ABCMeta):
     """Holds models and runs requests on them."""
@@ -240,5 +244,13 @@ class WorkerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_worker_pb2.GetLogsResponse], _abc.AsyncIterator[_worker_pb2.GetLogsResponse]]:
         """Streams recent output of the process that the worker started for a model. The log outlives the process."""
+
+    @_abc_1.abstractmethod
+    def GetMetrics(
+        self,
+        request: _worker_pb2.GetMetricsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_worker_pb2.GetMetricsResponse, _abc.Awaitable[_worker_pb2.GetMetricsResponse]]:
+        """Returns what the worker's /metrics has, so that a gateway can serve that for a worker without an open port."""
 
 def add_WorkerServicer_to_server(servicer: WorkerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -55,6 +55,7 @@ from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S, GatewaySettings
 from roost.gateway.shutdown import drain
 from roost.gateway.translation.ollama_management import ModelManager
 from roost.gateway.upstreams import UpstreamPicker
+from roost.gateway.worker_metrics import WorkerMetricsRelay
 from roost.service.auth.audit import Audit
 from roost.service.auth.docker_host import find_docker_host
 from roost.service.process.rollout import take_rollout_mark
@@ -187,7 +188,8 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
             )
         )
         endpoint = settings.metrics_endpoint._replace(access=console_access)
-        exposition = stack.enter_context(serve_metrics(registry, endpoint, console=pages, others=other_metrics))
+        relay = WorkerMetricsRelay(client)
+        exposition = stack.enter_context(serve_metrics(registry, endpoint, console=pages, others=other_metrics, workers=relay))
         async with asyncio.TaskGroup() as tasks:
             measuring = tasks.create_task(service_metrics.measure_event_loop_lag())
             counting = tasks.create_task(update_gauges(metrics, generations, cluster_access.keys, time.monotonic))

@@ -15,6 +15,8 @@ from prometheus_client import CollectorRegistry, Counter
 
 from roost.cluster.memory.pools import HOST
 from roost.cluster.models.replica_names import model_of, number_of
+from roost.cluster.models.replicas import replicas_of
+from roost.cluster.problems import is_overdue
 from roost.cluster.worker_state import WorkerState
 from roost.service.telemetry.collectors import SnapshotGauge
 from roost.service.telemetry.labels import BoundedLabels
@@ -58,7 +60,7 @@ class ActivityMetrics:
         holds = [(name, each.tasks.announced + each.tasks.inferred) for name, each in state.models.items() if each.tasks is not None]
         self._states.set(self._by_model(stages))
         self._replicas.set(self._by_model((name, len(core.cache.serving(name))) for name in state.models))
-        self._replica_states.set(dict(self._placements(core, state, now)))
+        self._replica_states.set(dict(self._placements(core, state)))
         self._holds.set(self._by_model(holds))
         self._fill.set(self._by_model((name, load.cache_fill) for name, load in servers.items()))
         self._info.set({(state.node_id, _hardware_of(state)): 1})
@@ -67,14 +69,15 @@ class ActivityMetrics:
             self._loading_s.inc(now - self._loading_since)
         self._loading_since = now if any(each.stage is Stage.LOADING for each in core.cache.resident) else None
 
-    def _placements(self, core: WorkerCore, state: WorkerState, now: float) -> Iterator[tuple[tuple[str, ...], float]]:
+    def _placements(self, core: WorkerCore, state: WorkerState) -> Iterator[tuple[tuple[str, ...], float]]:
         gpus = state.pools[1:]
         for each in core.cache.resident:
             if each.stage not in _STATES:
                 continue
-            is_overdue = each.stage is Stage.LOADING and core.expected.remaining_start(each, now).is_overdue
+            statuses = replicas_of(state.models[each.model]) if each.stage is Stage.LOADING and each.model in state.models else ()
+            is_late = any(status.name == each.name and is_overdue(state, status) for status in statuses)
             for pool in [gpus[card].name for card in each.cards if card < len(gpus)] or [HOST]:
-                yield (pool, self._models.label_for(each.model), str(number_of(each.name))), _OVERDUE if is_overdue else _STATES[each.stage]
+                yield (pool, self._models.label_for(each.model), str(number_of(each.name))), _OVERDUE if is_late else _STATES[each.stage]
 
     def _by_model(self, values: Iterable[tuple[str, float]]) -> dict[tuple[str, ...], float]:
         """Key values by their label. Of the models and replicas that share one, the highest counts."""

@@ -189,6 +189,7 @@ async def _worker(
             request_memory_bytes=settings.request_memory,
             spans=spans,
             tenants=TenantResolver(None if settings.tenants is None else Tenants(settings.tenants), is_insecure=settings.insecure),
+            registry=service_metrics.registry,
         )
         listening = _build_server(settings, servicer, service_metrics)
         async with (

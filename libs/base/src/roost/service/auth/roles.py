@@ -94,6 +94,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "FindFile": _RESUMING,
         "CopyFile": _RESUMING,  # weights may be gated or private
         "GetLogs": _OPERATING,  # a server's output may quote prompts
+        "GetMetrics": _READING,  # of all tenants
     },
     "roost.v1.Gossip": {
         "Publish": _REPORTING,

@@ -42,6 +42,7 @@ from roost.service.tls import TlsFiles
 
 SCRAPE_TIMEOUT_S: Final = 10.0  # Prometheus gives up after 10 s by default; an idle connection must not keep a thread
 READ_METHOD: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may read metrics
+WORKERS_PATH: Final = "/metrics/workers/"
 TENANT_LABEL: Final = "tenant"
 MODEL_LABEL: Final = "model"
 READS_ALL_TENANTS: Final = frozenset({Role.OPERATOR, Role.MONITOR})
@@ -94,11 +95,17 @@ class MetricsServer:
 
 @contextmanager
 def serve_metrics(
-    registry: CollectorRegistry, at: MetricsEndpoint, *, console: WSGIApplication | None = None, others: Sequence[CollectorRegistry] = ()
+    registry: CollectorRegistry,
+    at: MetricsEndpoint,
+    *,
+    console: WSGIApplication | None = None,
+    others: Sequence[CollectorRegistry] = (),
+    workers: WSGIApplication | None = None,
 ) -> Iterator[MetricsServer]:
     """Serve `registry` and `console` for the duration of the block. Raises PortTaken, or CannotStart for unreadable files.
 
     `others` are the registries of this process's other services, which the caller may change meanwhile. A tenant sees none of them.
+    `workers` serves the paths below WORKERS_PATH, to those who may read all tenants' series.
     """
     guard = HttpGuard(at.access) if at.access.authenticates or at.access.is_owner_only else None
     token = None if at.token_file is None else ScrapeToken(at.token_file)
@@ -116,11 +123,13 @@ def serve_metrics(
             status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
             start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Length", "0")])
             return []
-        if is_unrestricted or (reader is not None and reader.role in READS_ALL_TENANTS):
-            visible = _combined(registry, *others) if others else registry
+        reads_all = is_unrestricted or (reader is not None and reader.role in READS_ALL_TENANTS)
+        metrics: WSGIApplication
+        if workers is not None and path.startswith(WORKERS_PATH):
+            metrics = workers if reads_all else _forbidden
         else:
-            visible = visible_metrics(registry, reader, at.access.models_of(reader))
-        metrics: WSGIApplication = make_wsgi_app(visible)
+            visible = _combined(registry, *others) if reads_all else visible_metrics(registry, reader, at.access.models_of(reader))
+            metrics = make_wsgi_app(visible)
         return _head(metrics, environ, start_response) if environ["REQUEST_METHOD"] == "HEAD" else metrics(environ, start_response)
 
     class Server(ThreadingMixIn, WSGIServer):
@@ -178,10 +187,14 @@ def _limited_to(network: TrustedNetwork | None, application: WSGIApplication) ->
     def limited(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if network.admits(environ["REMOTE_ADDR"]) and not is_public_name(environ.get("HTTP_HOST", "")):
             return application(environ, start_response)
-        start_response("403 Forbidden", [("Content-Length", "0")])
-        return []
+        return _forbidden(environ, start_response)
 
     return limited
+
+
+def _forbidden(_: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    start_response("403 Forbidden", [])
+    return []
 
 
 def _identify_reader(guard: HttpGuard, environ: WSGIEnvironment, *, is_required: bool) -> Caller | None:
@@ -228,6 +241,8 @@ class _QuietHandler(WSGIRequestHandler):
 
 
 def _combined(*registries: CollectorRegistry) -> CollectorRegistry:
+    if len(registries) == 1:
+        return registries[0]
     combined = CollectorRegistry(auto_describe=True)
     combined.register(_CombinedView(registries))
     return combined

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 from collections.abc import AsyncIterable, Callable, Iterable
 from contextlib import AbstractContextManager, aclosing, nullcontext
 
 import grpc
+from prometheus_client import CollectorRegistry, generate_latest
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
@@ -48,7 +50,9 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         request_memory_bytes: int,
         spans: Spans,
         tenants: TenantResolver,
+        registry: CollectorRegistry,
     ) -> None:
+        self._registry = registry
         self._runtime = runtime
         self._reporter = reporter
         self._deliveries = deliveries
@@ -131,6 +135,10 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         return worker_pb2.GetStateResponse(
             report=state_to_wire(self._reporter.state()), fingerprints=self._runtime.host.fingerprints(), server_claims=self._claims()
         )
+
+    async def GetMetrics(self, request: worker_pb2.GetMetricsRequest, context: grpc.ServicerContext) -> worker_pb2.GetMetricsResponse:
+        text = await asyncio.to_thread(generate_latest, self._registry)
+        return worker_pb2.GetMetricsResponse(gzipped_text=await asyncio.to_thread(gzip.compress, text, 1))
 
     async def Drain(self, request: worker_pb2.DrainRequest, context: grpc.ServicerContext) -> worker_pb2.DrainResponse:
         return worker_pb2.DrainResponse(unfinished=self._runtime.drain(resume=request.resume, grace_s=grace_from_wire(request)))
