@@ -92,7 +92,7 @@ async def test_an_entry_that_cannot_load_its_file_is_added_with_a_warning(tmp_pa
 )
 async def test_a_new_entry_of_a_reasoning_model_gets_its_parser(tmp_path, roost, template, args, expected):
     source, file = write_folder(tmp_path / "m", 1, template, model_type="qwen3"), tmp_path / "models.toml"
-    added = await roost("models", "add", "m", "--preset", "vllm", "--source", f"path:{source}", "--models", str(file), *args)
+    added = await roost("models", "add", "m", "--preset", "vllm", "--source", str(source), "--models", str(file), *args)
     assert tomllib.loads(file.read_text())["models"]["m"].get("args") == expected
     assert ("--reasoning-parser qwen3" in added.err) == bool(expected and not args)
 
@@ -107,7 +107,9 @@ async def test_a_new_entry_of_a_reasoning_model_gets_its_parser(tmp_path, roost,
         (("--", "--api-key", "secret"), "--api-key"),
         (("--set", "options.program=/no/vllm"), "/no/vllm"),
         (("--set", "size=2MB"), "weights"),
-        (("--set", "options.port=8000", "--", "--port", "8000", "--served-model-name", "m"), ""),
+        (("--set", "options.port=8000", "--", "--port", "8000", "--served-model-name", "old", "m"), ""),
+        (("--set", "options.port=8001", "--", "--port", "8000"), "--port"),
+        (("--set", "size=2MB", "--set", "options.program=python", "--", "--load-format", "bitsandbytes"), ""),
         (("--set", "size=1GB", "--", "--hf-overrides", '{"a": 1}', '--hf-overrides={"a": 1}', "--api-key", "{key}"), ""),
     ],
 )

@@ -24,6 +24,10 @@ inhibit_rules:
   - source_matchers: ['alertname="RoostNoLiveWorkers"']
     target_matchers: ['alertname=~"RoostRequestsFailing|RoostErrorBudgetBurning|RoostErrorBudgetLeaking"']
 
+  # A worker behind NAT is scraped through a gateway.
+  - source_matchers: ['alertname="RoostGatewayDown"']
+    target_matchers: ['alertname="RoostWorkerUnreachable"', 'via="gateway"']
+
   # The same failed requests, from the most urgent alert to the least.
   - source_matchers: ['alertname="RoostRequestsFailing"']
     target_matchers: ['alertname=~"RoostErrorBudgetBurning|RoostErrorBudgetLeaking|RoostModelFailing|RoostAttemptsFailing|RoostRefusalsHigh"']

@@ -68,6 +68,7 @@ scrape_configs:
     file_sd_configs: *joined
     relabel_configs:
       - {source_labels: [__metrics_path__], regex: /metrics, action: drop}
+      - {target_label: via, replacement: gateway}
       - {target_label: job, replacement: roost-worker}
 
   - job_name: prometheus

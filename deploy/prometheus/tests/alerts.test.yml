@@ -622,14 +622,14 @@ tests:
               runbook_url: docs/gpus.md#a-lost-gpu
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=10
 
-  - name: a disk that stays full, and that two workers share
+  - name: a disk that stays full, and that two workers share, of which one restarts
     interval: 5s
     input_series:
       - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x150}
       - {series: 'roost_worker_info{instance="10.0.0.2",worker="worker-2",hardware="L4"}', values: 1x150}
-      - {series: 'roost_disk_free_bytes{instance="10.0.0.1",disk="a"}', values: 64000000x150}
+      - {series: 'roost_disk_free_bytes{instance="10.0.0.1",disk="a"}', values: 64000000x126 stale 64000000x23}
       - {series: 'roost_disk_free_bytes{instance="10.0.0.2",disk="a"}', values: 63000000x150}
-      - {series: 'process_start_time_seconds{instance="10.0.0.1"}', values: 1x150}
+      - {series: 'process_start_time_seconds{instance="10.0.0.1"}', values: 1x126 stale 9x23}
       - {series: 'process_start_time_seconds{instance="10.0.0.2"}', values: 2x150}
     alert_rule_test:
       - eval_time: 11m

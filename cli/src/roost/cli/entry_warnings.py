@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
+import sysconfig
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 from roost.cli.extras import missing_extra
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, ModelSpec
@@ -15,16 +17,20 @@ from roost.cluster.size_text import format_size
 from roost.service.gguf.header import BadGguf, read_shape
 from roost.worker.engines.server_flags import has_flag
 
+# With these, the weights may take less memory than their files.
+_SHRINKING_FLAGS: Final = ("--quantization", "-q", "--load-format", "--torchao-config", "--cpu-offload-gb", "--dtype", "--config")
+
 
 def server_warnings(spec: ModelSpec) -> Iterator[str]:
     """Yield why an entry's server would not start here. Blocks."""
     if spec.base:
         return
     program = str(spec.options.get("program", ""))
-    if program and "{" not in program and shutil.which(os.path.expanduser(program)) is None:  # noqa: PTH111
+    search_path = os.pathsep.join([str(spec.options.get("env.PATH", os.environ.get("PATH", ""))), sysconfig.get_path("scripts")])
+    if program and "{" not in program and shutil.which(program, path=search_path) is None:
         yield f"options.program of {spec.name}: {program} is not a program on this machine"
     path = _local_path(spec)
-    if path is None or not spec.size_bytes or has_flag(spec.args, "--quantization", "-q", "--cpu-offload-gb", "--dtype", "--config"):
+    if path is None or not spec.size_bytes or has_flag(spec.args, *_SHRINKING_FLAGS):
         return
     from roost.worker.model_files.download.hub_models import has_family, read_local  # noqa: PLC0415 - needs the worker's extra
 

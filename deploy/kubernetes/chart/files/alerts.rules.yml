@@ -86,18 +86,22 @@ groups:
           description: It reports, but gets no requests. `roost state` has the reason and the remedy.
           runbook_url: docs/cluster.md#networks
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=5'
+      # This has the 10 minutes in place of `for`, which would start again whenever the label `repeats` changes.
+      - record: instance:roost_full_disk:bytes
+        expr: |
+          last_over_time(roost_disk_free_bytes[10m])
+            and max_over_time(roost_disk_free_bytes[10m]) < 1e9 and present_over_time(roost_disk_free_bytes[5m] offset 10m)
       - alert: RoostDiskFull
         # Of the workers that share a disk, all but the oldest get the label `repeats`, by which Alertmanager leaves them out.
         expr: |
           (
             label_replace(
-              roost_disk_free_bytes < 1e9
-                and on (instance) process_start_time_seconds
-                unless on (instance) bottomk by (disk) (1, process_start_time_seconds + on (instance) group_left (disk) 0 * roost_disk_free_bytes),
+              instance:roost_full_disk:bytes unless on (instance, disk) bottomk by (disk) (
+                1, 0 * instance:roost_full_disk:bytes + on (instance) group_left min by (instance) (min_over_time(process_start_time_seconds[1h]))
+              ),
               "repeats", "true", "", ""
-            ) or on (instance) roost_disk_free_bytes < 1e9
+            ) or on (instance, disk) instance:roost_full_disk:bytes
           ) * on (instance) group_left (worker) instance:roost_worker:info
-        for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.worker }} has only {{ $value | humanize }}B of free disk space."

@@ -6,7 +6,7 @@ from roost.v1.messages_pb2 import MODEL_PHASE_READY, WorkerLoadReport
 from roost.worker.control import replacement
 
 
-@pytest.mark.parametrize(("owed", "polls"), [("a\nchat", 3), ("chat-2", 1)])
+@pytest.mark.parametrize(("owed", "polls"), [("a\nchat", 3), ("chat-2", 1), ("", 3)])
 async def test_a_change_waits_for_a_blocked_worker_that_owes_the_model_and_has_forgotten_its_failure(monkeypatch, owed, polls):
     monkeypatch.setattr(replacement, "CHECK_S", 0)
     blocked = WorkerLoadReport(readiness="blocked", owed_models=owed)

@@ -168,13 +168,14 @@ def add(
             raise InvalidField("member", "makes a group, which has no source, server, alias or base")
         entry: dict[str, object] = {"models": member} if member else build_entry(source, alias or (), (), preset=preset, words=words or ())
         apply_settings(entry := entry | ({"base": base} if base else {}), settings or ())
+        is_for_cluster = _is_for_cluster(cluster, file)
+        if not is_for_cluster and (path := _local_weights(source)) is not None:  # a worker would look in its models folder
+            entry["source"] = f"path:{path}"
         note = await add_reasoning_parser(entry)
-        if _is_for_cluster(cluster, file):
+        if is_for_cluster:
             await add_to_cluster(connection, GROUP if member else MODEL, name, entry, as_json=as_json)
             _show_note(note)
             return
-        if (path := _relative_file(source)) is not None:  # a worker would look for it in its models folder
-            entry["source"] = f"path:{path}"
         text = _read(file) if _resolve(file).exists() else ""
         changed = with_models(text, str(file), {name: entry}, "groups" if member else "models")
         _write(file, changed)
@@ -193,11 +194,12 @@ def _show_note(note: str) -> None:
         print_stderr(note)
 
 
-def _relative_file(source: str) -> Path | None:
-    """Return the absolute path of a source that names a file, or a folder of weights, relative to the current folder."""
+def _local_weights(source: str) -> Path | None:
+    """Return the absolute path of a source that names a folder of weights, or a file relative to the current folder."""
     path = Path(source.removeprefix("path:"))
-    is_there = os.path.isfile(path) or (source and os.path.isfile(path / "config.json"))  # noqa: PTH113  # never raises
-    return path.absolute() if is_there and not path.is_absolute() else None
+    is_relative_file = not path.is_absolute() and os.path.isfile(path)  # noqa: PTH113  # never raises
+    is_folder = bool(source) and os.path.isfile(path / "config.json")  # noqa: PTH113
+    return path.absolute() if is_relative_file or is_folder else None
 
 
 def _is_for_cluster(cluster: bool, file: Path) -> bool:

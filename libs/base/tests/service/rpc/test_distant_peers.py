@@ -151,3 +151,13 @@ def test_among_healthy_transfers_the_budget_ends_the_newest():
         now[0] = at
         budget.resize(transfer, size)
     assert (ended, budget.used_bytes) == (["new"], 90)
+
+
+def test_a_trickle_does_not_count_as_healthy_and_a_stream_of_pieces_not_as_new():
+    now, ended = [0.0], []
+    budget = BufferBudget(1000, lambda: now[0])
+    pieces, trickle, new = (Transfer(lambda _, name=name: ended.append(name)) for name in ("pieces", "trickle", "new"))
+    steps = [(pieces, 50), (trickle, 900), (trickle, 901), (trickle, 902), (pieces, 10), (new, 100), (pieces, 5), (new, 999)]
+    for now[0], (transfer, size) in enumerate(steps):
+        budget.resize(transfer, size)
+    assert ended == ["trickle", "new"]

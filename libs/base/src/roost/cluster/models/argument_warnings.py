@@ -5,14 +5,15 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping
+from itertools import takewhile
 from typing import Final
 
 _PACKED: Final = re.compile(r"--?[a-z][\w.-]*\s+\S")  # a flag and its value in one word
-# For each flag that a preset passes itself: the option that makes it work, and the remedy.
+# For each flag that a preset passes itself: the option that Roost takes its value from, and the remedy.
 _OWN_FLAGS: Final = {
     "--port": ("port", "remove it, or set options.port instead"),
     "--served-model-name": ("served_name", "remove it, and give the model another name with `aliases`"),
-    "--api-key": ("api_key", "remove it, and give callers keys with `roost api-keys create`"),
+    "--api-key": ("", "remove it, and give callers keys with `roost api-keys create`"),
     "--model": ("", "remove it, and name the weights in `source`"),
     "--model-path": ("", "remove it, and name the weights in `source`"),
 }
@@ -23,20 +24,22 @@ def argument_warnings(name: str, entry: Mapping[str, object]) -> list[str]:
     args, options = entry.get("args"), entry.get("options")
     if not entry.get("preset") or "command" in entry or not isinstance(args, list):
         return []
-    option_names = set(options) if isinstance(options, Mapping) else set()
-    problems = _problems([str(each) for each in args], option_names, name)
+    problems = _problems([str(each) for each in args], options if isinstance(options, Mapping) else {}, name)
     return [f"args of {name}: {problem}" for problem in problems]
 
 
-def _problems(words: list[str], option_names: set[str], name: str) -> Iterator[str]:
+def _problems(words: list[str], options: Mapping[str, object], name: str) -> Iterator[str]:
+    own_values = {"served_name": name, **options}
     for position, word in enumerate(words):
-        flag, _, value = word.partition("=")
+        flag, _, joined = word.partition("=")
         flag = flag.replace("_", "-")
         if _PACKED.match(word):
             flag = word.split()[0]
             yield f"{flag} and its value are one argument; write them as two, as in {json.dumps([flag, 'VALUE'])}"
         elif flag in _OWN_FLAGS:
             option, remedy = _OWN_FLAGS[flag]
-            value = value or "".join(words[position + 1 : position + 2])
-            if not (value.startswith("{") or value == name or any(each.startswith(option) for each in option_names if option)):
+            values = [joined] if joined else list(takewhile(lambda each: not each.startswith("-"), words[position + 1 :]))
+            has_placeholder = any(each.startswith("{") for each in values)
+            has_own_key = flag == "--api-key" and "api_key_env" in options
+            if not (has_placeholder or has_own_key or str(own_values.get(option)) in values):
                 yield f"Roost sets {flag} itself, and relies on its own value; {remedy}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from typing import Final
@@ -9,8 +10,8 @@ from typing import Final
 from roost.cluster.sizes import format_size
 
 BUDGET_BYTES: Final = 256 << 20
-STALL_S: Final = 2.0  # without new bytes
-SLOW_S: Final = 60.0  # for one message
+STALL_S: Final = 2.0
+MIN_GROWTH: Final = 1 / 30  # of a healthy buffer in STALL_S; a steady sender falls below that after a minute
 
 
 class Transfer:
@@ -20,7 +21,9 @@ class Transfer:
         self.evict = evict
         self.size_bytes = 0
         self.since = 0.0  # when the buffer last shrank or was empty
-        self.grown_at = 0.0
+        self.began_at = math.inf
+        self.grown_at = 0.0  # when it last shrank or grew by MIN_GROWTH
+        self.grown_bytes = 0  # its size then
 
 
 class BufferBudget:
@@ -40,8 +43,9 @@ class BufferBudget:
         """Record what a transfer buffers now; 0 when it has ended."""
         if not 0 < transfer.size_bytes <= size_bytes:
             transfer.since = self._clock()
-        if size_bytes != transfer.size_bytes:
-            transfer.grown_at = self._clock()
+            transfer.began_at = min(transfer.began_at, transfer.since)
+        if size_bytes < transfer.size_bytes or size_bytes > (1 + MIN_GROWTH) * transfer.grown_bytes:
+            transfer.grown_at, transfer.grown_bytes = self._clock(), size_bytes
         self.used_bytes += size_bytes - transfer.size_bytes
         transfer.size_bytes = size_bytes
         if not size_bytes:
@@ -53,10 +57,10 @@ class BufferBudget:
 
     def _evict_one(self) -> None:
         now = self._clock()
-        slow = [each for each in self._transfers if now - each.grown_at > STALL_S or now - each.since > SLOW_S]
+        slow = [each for each in self._transfers if now - each.grown_at > STALL_S]
         if slow:
             victim = max(slow, key=lambda each: each.size_bytes * (now - each.since))
         else:
-            victim = max(self._transfers, key=lambda each: each.since)
+            victim = max(self._transfers, key=lambda each: each.began_at)
         self.resize(victim, 0)
         victim.evict(f"more than {format_size(self._limit_bytes)} of large messages are arriving; send this one again later")

@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from roost.cluster.readiness import LEAVING, READY, pool_of
+from roost.cluster.readiness import BLOCKED, LEAVING, READY, RESTORING, pool_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1.coordinator_pb2 import ReplaceReplicasRequest
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
@@ -68,6 +68,8 @@ async def wait_for_rollout(model: str, stands_in_for: Mapping[str, tuple[str, fl
 
 
 def _holds_or_owes(report: WorkerLoadReport, model: str) -> bool:
+    if report.readiness in (RESTORING, BLOCKED) and not report.owed_models:  # gossip does not say which
+        return True
     return any(each.name == model for each in report.models) or model in report.owed_models.split("\n")
 
 
