@@ -105,6 +105,14 @@ async def test_a_new_entry_of_a_reasoning_model_gets_its_parser(tmp_path, roost,
         (("--", "--dtype float32"), "--dtype"),
         (("--", "--served_model_name", "other"), "--served-model-name"),
         (("--", "--api-key", "secret"), "--api-key"),
+        (("--", "--host", "0.0.0.0"), "--host"),
+        (("--set", 'args=["vllm", "serve", "--dtype", "half"]'), "first argument"),
+        (("--", "--dtype", "half", "\N{EM DASH}enforce-eager"), "enforce-eager"),
+        (("--", "--dtype", "half", "\\", "--enforce-eager"), "argument 3"),
+        (("--", "--gpu-memory-utilization", "90"), "--gpu-memory-utilization"),
+        (("--", "--max-model-len", "--enforce-eager"), "--max-model-len"),
+        (("--", "--max-model-len", "-1", "--gpu-memory-utilization=0.95", "--host", "127.0.0.1"), ""),
+        (("--", "--chat-template", "/no/chat.jinja"), "/no/chat.jinja"),
         (("--set", "options.program=/no/vllm"), "/no/vllm"),
         (("--set", "size=2MB"), "weights"),
         (("--set", "options.port=8000", "--", "--port", "8000", "--served-model-name", "old", "m"), ""),
@@ -124,11 +132,21 @@ async def test_add_and_doctor_warn_of_an_entry_whose_server_will_not_work(tmp_pa
         assert "secret" not in text
 
 
-@pytest.mark.parametrize(("words", "hint"), [(("--source", "org/repo"), "hf:org/repo"), (("--dtype", "half"), "`--`")])
+@pytest.mark.parametrize(("words", "hint"), [(("--source", "org/repo"), "hf:org/repo"), (("--dtype", "half"), "`--`"), ((), "--source")])
 async def test_a_usual_mistake_in_adding_a_model_gets_its_correction(tmp_path, roost, words, hint):
     added = await roost("models", "add", "m", "--preset", "vllm", "--models", str(tmp_path / "models.toml"), *words)
     assert added.code != 0
     assert hint in added.err
+
+
+@pytest.mark.parametrize(("path", "hint"), [("absent", "does not exist"), ("weights/model.safetensors", "folder")])
+async def test_add_says_what_is_wrong_with_the_path_of_weights(tmp_path, roost, path, hint):
+    write_folder(tmp_path / "weights", 0.005)
+    (tmp_path / "weights/model.safetensors").touch()
+    file = ("--models", str(tmp_path / "models.toml"))
+    added = await roost("models", "add", "m", "--preset", "vllm", "--source", f"path:{tmp_path / path}", *file)
+    assert hint in added.err
+    assert "config.json" not in added.out + added.err
 
 
 async def test_models_are_added_and_removed_through_a_symlink(tmp_path: Path, roost: Roost) -> None:

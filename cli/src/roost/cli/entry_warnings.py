@@ -8,6 +8,7 @@ import sysconfig
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -29,7 +30,12 @@ def server_warnings(spec: ModelSpec) -> Iterator[str]:
     search_path = os.pathsep.join([str(spec.options.get("env.PATH", os.environ.get("PATH", ""))), sysconfig.get_path("scripts")])
     if program and "{" not in program and shutil.which(program, path=search_path) is None:
         yield f"options.program of {spec.name}: {program} is not a program on this machine"
+    for flag, value in pairwise(spec.args):
+        if flag == "--chat-template" and value.startswith("/") and "{" not in value and not os.path.exists(value):  # noqa: PTH110
+            yield f"args of {spec.name}: {value} does not exist on this machine"
     path = _local_path(spec)
+    if path is not None and path.suffix == ".safetensors" and not spec.has_file:
+        yield f"source of {spec.name}: the server needs the whole folder; write path:{path.parent}"
     if path is None or not spec.size_bytes or has_flag(spec.args, *_SHRINKING_FLAGS):
         return
     from roost.worker.model_files.download.hub_models import has_family, read_local  # noqa: PLC0415 - needs the worker's extra
@@ -38,6 +44,13 @@ def server_warnings(spec: ModelSpec) -> Iterator[str]:
     if model is not None and not model.is_float32 and spec.size_bytes < model.weights_bytes:
         sizes = f"{format_size(spec.size_bytes)} is less than its weights, {format_size(model.weights_bytes)}"
         yield f"size of {spec.name}: {sizes}; leave it out, and Roost sizes the server"
+
+
+def path_warnings(spec: ModelSpec) -> Iterator[str]:
+    """Yield that an entry's weights are not where it says. Blocks."""
+    path = _local_path(spec)
+    if path is not None and not os.path.exists(path):  # noqa: PTH110  # never raises
+        yield f"source of {spec.name}: {path} does not exist on this machine"
 
 
 def gguf_warnings(spec: ModelSpec) -> Iterator[str]:

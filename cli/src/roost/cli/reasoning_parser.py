@@ -20,13 +20,15 @@ from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
 TIMEOUT_S: Final = 10.0
 
 
-async def add_reasoning_parser(entry: dict[str, object]) -> str:
+async def add_reasoning_parser(entry: dict[str, object], *, is_for_cluster: bool = True) -> str:
     """Extend the entry's `args` if its model reasons. Return what to tell the user once the entry is saved, or ""."""
     preset, source, args = entry.get("preset"), entry.get("source"), entry.get("args", [])
     is_plain = isinstance(source, str) and isinstance(args, list) and "command" not in entry and "base" not in entry
     if preset not in PRESETS_WITH_FAMILIES or not is_plain or not isinstance(args, list):
         return ""
     model = None if missing_extra("roost.worker") else await _read(str(preset), str(source))
+    if model is None and not is_for_cluster and _names_no_folder(str(source)):
+        return ""  # that gets a warning of its own
     if model is None:
         return "Its config.json cannot be read from here. Once it has run, `roost doctor` says whether it needs a reasoning parser."
     added = reasoning_args(model.parsers, list(map(str, args)))
@@ -34,6 +36,10 @@ async def add_reasoning_parser(entry: dict[str, object]) -> str:
         return ""
     entry["args"] = [*args, *added]
     return f"Its args have `{' '.join(added)}`, so that its reasoning stays out of `content`."
+
+
+def _names_no_folder(source: str) -> bool:
+    return source.startswith("path:/") and not os.path.isdir(source.removeprefix("path:"))  # noqa: PTH112  # never raises
 
 
 async def _read(preset: str, source: str) -> HubModel | None:

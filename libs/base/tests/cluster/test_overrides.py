@@ -35,6 +35,12 @@ def test_a_setting_changes_nothing_else_and_a_live_one_needs_no_restart(spec):
     assert (differences(spec, changed), changed.is_found, changed.is_builtin) == ([], spec.is_found, spec.is_builtin)
 
 
+def test_the_size_of_a_found_file_needs_no_restart_but_a_stated_one_does():
+    assert not differences(FOUND, replace(FOUND, size_bytes=2 * FOUND.size_bytes))
+    stated = with_override(FOUND, FOUND.name, {"size": "9GB"}, SET)
+    assert [each.key for each in (*differences(FOUND, stated), *differences(stated, FOUND))] == ["size", "size"]
+
+
 def test_under_a_variants_name_the_request_is_the_variants_and_the_rest_is_shared():
     changed = with_override(FOUND, "Pirate", {"request": {"defaults": {"seed": 1}}, "aliases": "arr", "gpus": 0}, SET)
     assert changed.request_for("arr") == replace(PIRATE, defaults={"top_k": 3, "seed": 1})

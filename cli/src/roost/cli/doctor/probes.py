@@ -251,7 +251,7 @@ def _check_catalogue(path: Path | None) -> Iterator[Finding]:
     with suppress(OSError):  # too many files to search
         too_deep = files_too_deep(path) if is_folder else []
     for why in ignored:
-        yield warning(f"{path}: {why}", "correct or remove that entry")
+        yield warning(f"{path}: {why}", "correct that entry")
     for name, why in skipped.items():
         yield warning(f"{path / name} is not served: {why}", "correct that, or move the file out of the folder")
     for file in too_deep:

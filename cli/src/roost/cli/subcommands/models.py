@@ -24,7 +24,7 @@ from roost.cli.catalogue_text import (
     without_model,
 )
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.entry_warnings import gguf_warnings, server_warnings
+from roost.cli.entry_warnings import gguf_warnings, path_warnings, server_warnings
 from roost.cli.exits import ExitCode
 from roost.cli.extras import missing_extra
 from roost.cli.llama_swap.convert import ImportedConfig, ImportHost, convert
@@ -51,6 +51,7 @@ from roost.cluster.names import printable
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
 from roost.service.files import SHARED, make_folder
 from roost.worker.engines.command.presets import PRESETS
+from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
 
 Source = Annotated[
     str,
@@ -168,10 +169,12 @@ def add(
             raise InvalidField("member", "makes a group, which has no source, server, alias or base")
         entry: dict[str, object] = {"models": member} if member else build_entry(source, alias or (), (), preset=preset, words=words or ())
         apply_settings(entry := entry | ({"base": base} if base else {}), settings or ())
+        if entry.get("preset") in PRESETS_WITH_FAMILIES and not entry.keys() & {"source", "command", "base"}:
+            raise InvalidField("source", "is missing; name the weights with --source hf:ORG/REPO or --source path:FOLDER")
         is_for_cluster = _is_for_cluster(cluster, file)
         if not is_for_cluster and (path := _local_weights(source)) is not None:  # a worker would look in its models folder
             entry["source"] = f"path:{path}"
-        note = await add_reasoning_parser(entry)
+        note = await add_reasoning_parser(entry, is_for_cluster=is_for_cluster)
         if is_for_cluster:
             await add_to_cluster(connection, GROUP if member else MODEL, name, entry, as_json=as_json)
             _show_note(note)
@@ -181,7 +184,8 @@ def add(
         _write(file, changed)
         show_warnings(size_warnings(name, entry) + argument_warnings(name, entry))
         if name in (catalogue := catalogue_of(changed, str(file))):
-            show_warnings([*server_warnings(catalogue.get(name)), *gguf_warnings(catalogue.get(name))])
+            spec = catalogue.get(name)
+            show_warnings([*path_warnings(spec), *server_warnings(spec), *gguf_warnings(spec)])
         print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Serve it with: roost serve {file}")
         _show_note(note)
         print("Only processes that read this file serve it. To add a model to all workers of a running cluster, use --cluster.")

@@ -303,7 +303,11 @@ def ignored_settings(path: Path, variable: str) -> list[str]:
     written, warnings = _read_written(path, variable, may_be_empty=True)
     if written.overrides:
         _with_folders(written, _folders_of(written, path), warnings)
-    return sorted(f"{each.file}: {each.why}" for each in warnings if each.event in (_UNAPPLIED, _NO_UNIT, _BAD_ARGUMENT))
+    return sorted(
+        each.why if each.file == path else f"{each.file}: {each.why}"
+        for each in warnings
+        if each.event in (_UNAPPLIED, _NO_UNIT, _BAD_ARGUMENT)
+    )
 
 
 def _folders_of(written: Catalogue, path: Path) -> tuple[Path, ...]:

@@ -111,7 +111,7 @@ def test_over_tls_metrics_require_authentication(registry: CollectorRegistry, tm
         for status, body in (scrape(exposition.port, tmp_path, token), scrape(exposition.port, tmp_path, certificate="prometheus")):
             assert (status, b"roost_test_total 3.0" in body) == (200, True)
         for rejected in (scrape(exposition.port, tmp_path), scrape(exposition.port, tmp_path, "roost-nobodys")):
-            assert rejected == (401, b"")
+            assert (rejected[0], b"roost_" in rejected[1]) == (401, False)
         with pytest.raises((HTTPException, OSError)):
             fetch(exposition.port)
 

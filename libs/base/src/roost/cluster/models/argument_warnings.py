@@ -9,14 +9,29 @@ from itertools import takewhile
 from typing import Final
 
 _PACKED: Final = re.compile(r"--?[a-z][\w.-]*\s+\S")  # a flag and its value in one word
+_DASHES: Final = ("\N{EM DASH}", "\N{EN DASH}")
 # For each flag that a preset passes itself: the option that Roost takes its value from, and the remedy.
 _OWN_FLAGS: Final = {
     "--port": ("port", "remove it, or set options.port instead"),
     "--served-model-name": ("served_name", "remove it, and give the model another name with `aliases`"),
+    "--host": ("host", "remove it; callers reach the model through the gateway"),
     "--api-key": ("", "remove it, and give callers keys with `roost api-keys create`"),
     "--model": ("", "remove it, and name the weights in `source`"),
     "--model-path": ("", "remove it, and name the weights in `source`"),
 }
+_SHARES: Final = ("--gpu-memory-utilization", "--mem-fraction-static")
+_NEED_A_VALUE: Final = (
+    *_SHARES,
+    "--max-model-len",
+    "--context-length",
+    "--max-num-seqs",
+    "--tensor-parallel-size",
+    "--dtype",
+    "--quantization",
+    "--chat-template",
+    "--tool-call-parser",
+    "--reasoning-parser",
+)
 
 
 def argument_warnings(name: str, entry: Mapping[str, object]) -> list[str]:
@@ -29,16 +44,26 @@ def argument_warnings(name: str, entry: Mapping[str, object]) -> list[str]:
 
 
 def _problems(words: list[str], options: Mapping[str, object], name: str) -> Iterator[str]:
-    own_values = {"served_name": name, **options}
+    if words and not words[0].startswith(("-", "{", "\\", *_DASHES)):
+        yield "the first argument is not a flag; Roost writes the program and the weights itself, so give only the flags that follow them"
+    own_values = {"served_name": name, "host": "127.0.0.1", **options}
     for position, word in enumerate(words):
         flag, _, joined = word.partition("=")
         flag = flag.replace("_", "-")
-        if _PACKED.match(word):
+        values = [joined] if joined else list(takewhile(lambda each: not re.match(r"-\D", each), words[position + 1 :]))
+        if word.startswith(_DASHES):
+            yield f"{flag} starts with a typographic dash; type two hyphens"
+        elif word.strip() == "\\":
+            yield f"argument {position + 1} is left over from a line break; remove it"
+        elif flag in _NEED_A_VALUE and not values:
+            yield f"{flag} lacks its value"
+        elif flag in _SHARES and re.fullmatch(r"[\d.]+%|([2-9]|[1-9]\d+)(\.\d*)?|1\.0*[1-9]\d*", values[0]):
+            yield f"{flag} is a share between 0 and 1, such as 0.9"
+        elif _PACKED.match(word):
             flag = word.split()[0]
             yield f"{flag} and its value are one argument; write them as two, as in {json.dumps([flag, 'VALUE'])}"
         elif flag in _OWN_FLAGS:
             option, remedy = _OWN_FLAGS[flag]
-            values = [joined] if joined else list(takewhile(lambda each: not each.startswith("-"), words[position + 1 :]))
             has_placeholder = any(each.startswith("{") for each in values)
             has_own_key = flag == "--api-key" and "api_key_env" in options
             if not (has_placeholder or has_own_key or str(own_values.get(option)) in values):

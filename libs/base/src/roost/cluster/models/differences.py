@@ -60,7 +60,13 @@ def differences(old: ModelSpec, new: ModelSpec) -> list[SettingChange]:
             found[f"options.{name}"] = old.options.get(name), new.options.get(name)
     if "limits.context_tokens" in found and all(each.max_tokens in (each.context_tokens, MAX_CONTEXT_TOKENS) for each in (old, new)):
         found.pop("limits.max_tokens", None)  # it has only followed the context
+    if _has_size_of_file(old) and _has_size_of_file(new):
+        found.pop("size", None)  # the file's version says whether the server has its content
     return [SettingChange(key, *values) for key, values in found.items()]
+
+
+def _has_size_of_file(spec: ModelSpec) -> bool:
+    return spec.is_found and spec.has_file and ("", "size") not in spec.origins
 
 
 def _value(spec: ModelSpec, name: str) -> object:

@@ -121,8 +121,7 @@ def serve_metrics(
                 reader = _identify_reader(guard, environ, is_required=at.tls is not None or at.access.requires_keys)
         except (NotIdentified, NotAllowed, DatabaseUnavailable) as error:
             status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
-            start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Length", "0")])
-            return []
+            return _reject(status, environ, start_response)
         reads_all = is_unrestricted or (reader is not None and reader.role in READS_ALL_TENANTS)
         metrics: WSGIApplication
         if workers is not None and path.startswith(WORKERS_PATH):
@@ -192,9 +191,14 @@ def _limited_to(network: TrustedNetwork | None, application: WSGIApplication) ->
     return limited
 
 
-def _forbidden(_: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-    start_response("403 Forbidden", [])
-    return []
+def _forbidden(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    return _reject("403 Forbidden", environ, start_response)
+
+
+def _reject(status: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    body = b"Send the scrape token, or a token or certificate with the role monitor or operator.\n"
+    start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Type", "text/plain"), ("Content-Length", str(len(body)))])
+    return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
 
 
 def _identify_reader(guard: HttpGuard, environ: WSGIEnvironment, *, is_required: bool) -> Caller | None:
