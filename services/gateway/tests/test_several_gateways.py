@@ -151,6 +151,19 @@ async def test_gateways_of_different_sidecars_meet():
         assert await b.read("", BODY, "r") == STORED.body
 
 
+@pytest.mark.parametrize(("part", "name", "stays"), [(ITEM, "i", True), (CONVERSATION, "r", True), (BODY, "r", False)])
+def test_a_response_stays_while_a_chat_builds_on_it(part, name, stays):
+    minute = 0
+    store = ResponseStore(ResponseStoreLimits(), lambda: 60.0 * minute)
+    store.put("", "r", STORED)
+    store.put("", "unused", StoredResponse(b"", b"", {}))
+    for minute in (40, 80, 120):
+        assert bool(store.find("", part, [name])) == (stays or minute < 60)
+    assert not store.find("", BODY, ["unused"])
+    minute = 181
+    assert not store.find("", part, [name])
+
+
 async def test_a_rate_holds_for_all_gateways():
     async with hub() as running, linked(*(Peer(running.port, requests_per_s=0.001) for _ in "ab")) as (a, b):
         assert [await a.admits(), await b.admits(), await b.admits("other")] == [True, False, True]

@@ -69,9 +69,11 @@ def test_only_plain_text_is_offered_for_continuation_however_long():
 
 
 def test_a_continuation_counts_the_earlier_text_as_output():
-    usage = write_event({"choices": [], "usage": {"prompt_tokens": 9, "completion_tokens": 1}})
+    usage = write_event(
+        {"choices": [], "usage": {"prompt_tokens": 9, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": 8}}}
+    )
     *_, (_, last) = split_events(attempt(after(text("one", " two")), text(" three") + FINISH + usage, is_continuation=True))
-    assert last["usage"] == {"prompt_tokens": 7, "completion_tokens": 3}
+    assert last["usage"] == {"prompt_tokens": 7, "completion_tokens": 3, "prompt_tokens_details": {"cached_tokens": 7}}
 
 
 def test_a_continuation_that_starts_again_is_never_sent():

@@ -1,9 +1,15 @@
 """The size of a server's own cache is read from its metrics."""
 
+import asyncio
+from types import SimpleNamespace
+
+import httpx
 import pytest
+from hang_timeout import HANG_TIMEOUT_S
 
 from roost.worker.engines.interface import ServerLoad
-from roost.worker.engines.openai.server_metrics import cache_tokens_in, server_load_in
+from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_metrics, server_load_in
+from roost.worker.hosting import server_loads
 
 VLLM = 'vllm:cache_config_info{{block_size="16",engine="{}",num_gpu_blocks="{}"{}}} 1.0\n'
 WAITING = 'vllm:num_requests_waiting{}{{engine="{}"}} {}\n'
@@ -42,3 +48,25 @@ def test_the_capacity_is_what_the_server_states_or_else_0(page, tokens):
 )
 def test_a_servers_queue_counts_each_engine_once(page, expected):
     assert server_load_in(page) == expected
+
+
+@pytest.mark.parametrize(("statuses", "capacity"), [([503, 500, 200], 1600), ([404], None)])
+async def test_a_server_that_is_too_busy_for_its_metrics_is_not_taken_to_have_none(monkeypatch, statuses, capacity):
+    def respond(_):
+        status = statuses.pop(0)
+        return httpx.Response(status, text=VLLM.format(0, 100, "") if status == 200 else "")
+
+    async def cache_tokens():
+        page = await read_metrics(SimpleNamespace(root_url="http://server", check_timeout_s=HANG_TIMEOUT_S), client)
+        return None if page is None else cache_tokens_in(page)
+
+    monkeypatch.setattr(server_loads, "POLL_S", 0.001)
+    learned = asyncio.get_running_loop().create_future()
+    conversations = SimpleNamespace(set_capacity=lambda _, tokens: learned.set_result(tokens))
+    loads = server_loads.ServerLoads(SimpleNamespace(conversations=conversations, slots=SimpleNamespace(running=lambda _: 0)), None, float)
+    async with httpx.AsyncClient(transport=httpx.MockTransport(respond)) as client:
+        residency = SimpleNamespace(name="m", has_paged_cache=False)
+        following = asyncio.create_task(loads.follow(SimpleNamespace(cache_tokens=cache_tokens), residency))
+        await asyncio.wait([following, learned], return_when=asyncio.FIRST_COMPLETED)
+        following.cancel()
+    assert (learned.result() if learned.done() else None, statuses) == (capacity, [])

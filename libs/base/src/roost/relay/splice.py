@@ -168,7 +168,12 @@ class ChoicesContinuation:
         if not isinstance(usage, dict) or not all(type(usage.get(name)) is int for name in ("prompt_tokens", "completion_tokens")):
             return {}
         moved = min(self._sent.tokens, usage["prompt_tokens"])
-        return {"usage": usage | {"prompt_tokens": usage["prompt_tokens"] - moved, "completion_tokens": usage["completion_tokens"] + moved}}
+        prompt_tokens = usage["prompt_tokens"] - moved
+        usage = usage | {"prompt_tokens": prompt_tokens, "completion_tokens": usage["completion_tokens"] + moved}
+        details = usage.get("prompt_tokens_details")
+        if isinstance(details, dict) and type(details.get("cached_tokens")) is int:  # the cache may have come with the output
+            usage["prompt_tokens_details"] = details | {"cached_tokens": min(details["cached_tokens"], prompt_tokens)}
+        return {"usage": usage}
 
 
 class EventsRerun:

@@ -38,7 +38,8 @@ class JoinedCall:
     @property
     def is_complete(self) -> bool:
         """Whether its arguments have arrived in full."""
-        return self.has_arguments and self.arguments() is not None
+        last = next(filter(None, map(str.rstrip, reversed(self.fragments))), "")
+        return last.endswith("}") and self.arguments() is not None  # parsing at every fragment would take quadratic time
 
 
 class ToolCallJoiner:

@@ -29,7 +29,7 @@ except AttributeError:
   roost_dot_v1_dot_messages__pb2 = roost_dot_v1_dot_scheduler__pb2.roost.v1.messages_pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aroost/v1/gateway_hub.proto\x12\x08roost.v1\x1a\x18roost/v1/scheduler.proto\"\x85\x02\n\x0bLinkRequest\x12\x0c\n\x04\x63\x61ll\x18\x01 \x01(\x04\x12\x0c\n\x04peer\x18\x02 \x01(\t\x12\x0f\n\x05hello\x18\x03 \x01(\tH\x00\x12$\n\x05query\x18\x04 \x01(\x0b\x32\x13.roost.v1.PeerQueryH\x00\x12$\n\x05reply\x18\x05 \x01(\x0b\x32\x13.roost.v1.PeerReplyH\x00\x12&\n\x05\x63laim\x18\x06 \x01(\x0b\x32\x15.roost.v1.TenantClaimH\x00\x12\x11\n\x07release\x18\x07 \x01(\x04H\x00\x12\'\n\x06probed\x18\x08 \x01(\x0b\x32\x15.roost.v1.WorkerProbeH\x00\x12\x11\n\tcan_probe\x18\t \x01(\x08\x42\x06\n\x04kind\"\xf7\x01\n\x0cLinkResponse\x12\x0c\n\x04\x63\x61ll\x18\x01 \x01(\x04\x12\x0c\n\x04peer\x18\x02 \x01(\t\x12)\n\x06roster\x18\x03 \x01(\x0b\x32\x17.roost.v1.GatewayRosterH\x00\x12$\n\x05query\x18\x04 \x01(\x0b\x32\x13.roost.v1.PeerQueryH\x00\x12$\n\x05reply\x18\x05 \x01(\x0b\x32\x13.roost.v1.PeerReplyH\x00\x12$\n\x07refusal\x18\x06 \x01(\x0b\x32\x11.roost.v1.RefusalH\x00\x12&\n\x05probe\x18\x07 \x01(\x0b\x32\x15.roost.v1.WorkerProbeH\x00\x42\x06\n\x04kind\"g\n\x0bWorkerProbe\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\r\n\x05reach\x18\x04 \x01(\t\x12\x0f\n\x07problem\x18\x05 \x01(\t\"b\n\rGatewayRoster\x12\x10\n\x08gateways\x18\x01 \x03(\t\x12\x19\n\x11\x63oordinator_epoch\x18\x02 \x01(\x04\x12$\n\x08sidecars\x18\x03 \x01(\x0b\x32\x12.roost.v1.Sidecars\"k\n\x0bTenantClaim\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x15\n\ris_background\x18\x02 \x01(\x08\x12\x0c\n\x04slot\x18\x03 \x01(\x04\x12\x0f\n\x07\x61t_once\x18\x04 \x01(\r\x12\x16\n\x0erequests_per_s\x18\x05 \x01(\x01\"\x98\x01\n\tPeerQuery\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12&\n\x04\x66ind\x18\x02 \x01(\x0b\x32\x16.roost.v1.StoredLookupH\x00\x12\x0e\n\x04read\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06\x64\x65lete\x18\x04 \x01(\tH\x00\x12)\n\x05\x61\x64opt\x18\x05 \x01(\x0b\x32\x18.roost.v1.StoredManifestH\x00\x42\x06\n\x04kind\"\x89\x01\n\tPeerReply\x12-\n\x05\x66ound\x18\x01 \x03(\x0b\x32\x1e.roost.v1.PeerReply.FoundEntry\x12\x0e\n\x06\x62locks\x18\x02 \x03(\x0c\x12\x0f\n\x07is_done\x18\x03 \x01(\x08\x1a,\n\nFoundEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\")\n\x0cStoredLookup\x12\x0c\n\x04part\x18\x01 \x01(\t\x12\x0b\n\x03ids\x18\x02 \x03(\t\"\xb8\x01\n\x0eStoredManifest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63onversation\x18\x03 \x01(\x0c\x12\x32\n\x05items\x18\x04 \x03(\x0b\x32#.roost.v1.StoredManifest.ItemsEntry\x12\x14\n\x0c\x65xpires_in_s\x18\x05 \x01(\x01\x1a,\n\nItemsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x32G\n\nGatewayHub\x12\x39\n\x04Link\x12\x15.roost.v1.LinkRequest\x1a\x16.roost.v1.LinkResponse(\x01\x30\x01\x42)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aroost/v1/gateway_hub.proto\x12\x08roost.v1\x1a\x18roost/v1/scheduler.proto\"\x99\x02\n\x0bLinkRequest\x12\x0c\n\x04\x63\x61ll\x18\x01 \x01(\x04\x12\x0c\n\x04peer\x18\x02 \x01(\t\x12\x0f\n\x05hello\x18\x03 \x01(\tH\x00\x12$\n\x05query\x18\x04 \x01(\x0b\x32\x13.roost.v1.PeerQueryH\x00\x12$\n\x05reply\x18\x05 \x01(\x0b\x32\x13.roost.v1.PeerReplyH\x00\x12&\n\x05\x63laim\x18\x06 \x01(\x0b\x32\x15.roost.v1.TenantClaimH\x00\x12\x11\n\x07release\x18\x07 \x01(\x04H\x00\x12\'\n\x06probed\x18\x08 \x01(\x0b\x32\x15.roost.v1.WorkerProbeH\x00\x12\x11\n\tcan_probe\x18\t \x01(\x08\x12\x12\n\nis_leaving\x18\n \x01(\x08\x42\x06\n\x04kind\"\xf7\x01\n\x0cLinkResponse\x12\x0c\n\x04\x63\x61ll\x18\x01 \x01(\x04\x12\x0c\n\x04peer\x18\x02 \x01(\t\x12)\n\x06roster\x18\x03 \x01(\x0b\x32\x17.roost.v1.GatewayRosterH\x00\x12$\n\x05query\x18\x04 \x01(\x0b\x32\x13.roost.v1.PeerQueryH\x00\x12$\n\x05reply\x18\x05 \x01(\x0b\x32\x13.roost.v1.PeerReplyH\x00\x12$\n\x07refusal\x18\x06 \x01(\x0b\x32\x11.roost.v1.RefusalH\x00\x12&\n\x05probe\x18\x07 \x01(\x0b\x32\x15.roost.v1.WorkerProbeH\x00\x42\x06\n\x04kind\"g\n\x0bWorkerProbe\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\r\n\x05reach\x18\x04 \x01(\t\x12\x0f\n\x07problem\x18\x05 \x01(\t\"\x80\x01\n\rGatewayRoster\x12\x10\n\x08gateways\x18\x01 \x03(\t\x12\x19\n\x11\x63oordinator_epoch\x18\x02 \x01(\x04\x12$\n\x08sidecars\x18\x03 \x01(\x0b\x32\x12.roost.v1.Sidecars\x12\x0c\n\x04\x61way\x18\x04 \x03(\t\x12\x0e\n\x06is_new\x18\x05 \x01(\x08\"k\n\x0bTenantClaim\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x15\n\ris_background\x18\x02 \x01(\x08\x12\x0c\n\x04slot\x18\x03 \x01(\x04\x12\x0f\n\x07\x61t_once\x18\x04 \x01(\r\x12\x16\n\x0erequests_per_s\x18\x05 \x01(\x01\"\x98\x01\n\tPeerQuery\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12&\n\x04\x66ind\x18\x02 \x01(\x0b\x32\x16.roost.v1.StoredLookupH\x00\x12\x0e\n\x04read\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06\x64\x65lete\x18\x04 \x01(\tH\x00\x12)\n\x05\x61\x64opt\x18\x05 \x01(\x0b\x32\x18.roost.v1.StoredManifestH\x00\x42\x06\n\x04kind\"\x89\x01\n\tPeerReply\x12-\n\x05\x66ound\x18\x01 \x03(\x0b\x32\x1e.roost.v1.PeerReply.FoundEntry\x12\x0e\n\x06\x62locks\x18\x02 \x03(\x0c\x12\x0f\n\x07is_done\x18\x03 \x01(\x08\x1a,\n\nFoundEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\")\n\x0cStoredLookup\x12\x0c\n\x04part\x18\x01 \x01(\t\x12\x0b\n\x03ids\x18\x02 \x03(\t\"\xb8\x01\n\x0eStoredManifest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63onversation\x18\x03 \x01(\x0c\x12\x32\n\x05items\x18\x04 \x03(\x0b\x32#.roost.v1.StoredManifest.ItemsEntry\x12\x14\n\x0c\x65xpires_in_s\x18\x05 \x01(\x01\x1a,\n\nItemsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x32G\n\nGatewayHub\x12\x39\n\x04Link\x12\x15.roost.v1.LinkRequest\x1a\x16.roost.v1.LinkResponse(\x01\x30\x01\x42)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,27 +42,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STOREDMANIFEST_ITEMSENTRY']._loaded_options = None
   _globals['_STOREDMANIFEST_ITEMSENTRY']._serialized_options = b'8\001'
   _globals['_LINKREQUEST']._serialized_start=67
-  _globals['_LINKREQUEST']._serialized_end=328
-  _globals['_LINKRESPONSE']._serialized_start=331
-  _globals['_LINKRESPONSE']._serialized_end=578
-  _globals['_WORKERPROBE']._serialized_start=580
-  _globals['_WORKERPROBE']._serialized_end=683
-  _globals['_GATEWAYROSTER']._serialized_start=685
-  _globals['_GATEWAYROSTER']._serialized_end=783
-  _globals['_TENANTCLAIM']._serialized_start=785
-  _globals['_TENANTCLAIM']._serialized_end=892
-  _globals['_PEERQUERY']._serialized_start=895
-  _globals['_PEERQUERY']._serialized_end=1047
-  _globals['_PEERREPLY']._serialized_start=1050
-  _globals['_PEERREPLY']._serialized_end=1187
-  _globals['_PEERREPLY_FOUNDENTRY']._serialized_start=1143
-  _globals['_PEERREPLY_FOUNDENTRY']._serialized_end=1187
-  _globals['_STOREDLOOKUP']._serialized_start=1189
-  _globals['_STOREDLOOKUP']._serialized_end=1230
-  _globals['_STOREDMANIFEST']._serialized_start=1233
-  _globals['_STOREDMANIFEST']._serialized_end=1417
-  _globals['_STOREDMANIFEST_ITEMSENTRY']._serialized_start=1373
-  _globals['_STOREDMANIFEST_ITEMSENTRY']._serialized_end=1417
-  _globals['_GATEWAYHUB']._serialized_start=1419
-  _globals['_GATEWAYHUB']._serialized_end=1490
+  _globals['_LINKREQUEST']._serialized_end=348
+  _globals['_LINKRESPONSE']._serialized_start=351
+  _globals['_LINKRESPONSE']._serialized_end=598
+  _globals['_WORKERPROBE']._serialized_start=600
+  _globals['_WORKERPROBE']._serialized_end=703
+  _globals['_GATEWAYROSTER']._serialized_start=706
+  _globals['_GATEWAYROSTER']._serialized_end=834
+  _globals['_TENANTCLAIM']._serialized_start=836
+  _globals['_TENANTCLAIM']._serialized_end=943
+  _globals['_PEERQUERY']._serialized_start=946
+  _globals['_PEERQUERY']._serialized_end=1098
+  _globals['_PEERREPLY']._serialized_start=1101
+  _globals['_PEERREPLY']._serialized_end=1238
+  _globals['_PEERREPLY_FOUNDENTRY']._serialized_start=1194
+  _globals['_PEERREPLY_FOUNDENTRY']._serialized_end=1238
+  _globals['_STOREDLOOKUP']._serialized_start=1240
+  _globals['_STOREDLOOKUP']._serialized_end=1281
+  _globals['_STOREDMANIFEST']._serialized_start=1284
+  _globals['_STOREDMANIFEST']._serialized_end=1468
+  _globals['_STOREDMANIFEST_ITEMSENTRY']._serialized_start=1424
+  _globals['_STOREDMANIFEST_ITEMSENTRY']._serialized_end=1468
+  _globals['_GATEWAYHUB']._serialized_start=1470
+  _globals['_GATEWAYHUB']._serialized_end=1541
 # @@protoc_insertion_point(module_scope)

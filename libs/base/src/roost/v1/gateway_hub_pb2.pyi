@@ -34,6 +34,7 @@ class LinkRequest(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     PROBED_FIELD_NUMBER: _builtins.int
     CAN_PROBE_FIELD_NUMBER: _builtins.int
+    IS_LEAVING_FIELD_NUMBER: _builtins.int
     call: _builtins.int
     """Unique in the gateway's process. The reply repeats it; 0 if none is awaited."""
     peer: _builtins.str
@@ -44,6 +45,8 @@ class LinkRequest(_message.Message):
     """Frees this slot. The end of the stream frees all."""
     can_probe: _builtins.bool
     """With `hello`: this gateway handles `probe`."""
+    is_leaving: _builtins.bool
+    """With `release`: this gateway is stopping, and has handed over its responses."""
     @_builtins.property
     def query(self) -> Global___PeerQuery:
         """A call to another gateway."""
@@ -72,10 +75,11 @@ class LinkRequest(_message.Message):
         release: _builtins.int = ...,
         probed: Global___WorkerProbe | None = ...,
         can_probe: _builtins.bool = ...,
+        is_leaving: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "hello", b"hello", "kind", b"kind", "probed", b"probed", "query", b"query", "release", b"release", "reply", b"reply"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "can_probe", b"can_probe", "claim", b"claim", "hello", b"hello", "kind", b"kind", "peer", b"peer", "probed", b"probed", "query", b"query", "release", b"release", "reply", b"reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "can_probe", b"can_probe", "claim", b"claim", "hello", b"hello", "is_leaving", b"is_leaving", "kind", b"kind", "peer", b"peer", "probed", b"probed", "query", b"query", "release", b"release", "reply", b"reply"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "query", "reply", "claim", "release", "probed"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
@@ -188,8 +192,12 @@ class GatewayRoster(_message.Message):
     GATEWAYS_FIELD_NUMBER: _builtins.int
     COORDINATOR_EPOCH_FIELD_NUMBER: _builtins.int
     SIDECARS_FIELD_NUMBER: _builtins.int
+    AWAY_FIELD_NUMBER: _builtins.int
+    IS_NEW_FIELD_NUMBER: _builtins.int
     coordinator_epoch: _builtins.int
     """When the coordinator started, in Unix nanoseconds; 0 from a sidecar. Gateways send their claims to the oldest."""
+    is_new: _builtins.bool
+    """The hub has just started, so running gateways may be missing."""
     @_builtins.property
     def gateways(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Their ids, with the receiver's."""
@@ -198,16 +206,22 @@ class GatewayRoster(_message.Message):
     def sidecars(self) -> _scheduler_pb2.Sidecars:
         """The first sidecars by name. Gateways link to them too, so that they meet whichever schedulers they were given."""
 
+    @_builtins.property
+    def away(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of those that have lost their link, and may be about to return."""
+
     def __init__(
         self,
         *,
         gateways: _abc.Iterable[_builtins.str] | None = ...,
         coordinator_epoch: _builtins.int = ...,
         sidecars: _scheduler_pb2.Sidecars | None = ...,
+        away: _abc.Iterable[_builtins.str] | None = ...,
+        is_new: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sidecars", b"sidecars"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["coordinator_epoch", b"coordinator_epoch", "gateways", b"gateways", "sidecars", b"sidecars"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["away", b"away", "coordinator_epoch", b"coordinator_epoch", "gateways", b"gateways", "is_new", b"is_new", "sidecars", b"sidecars"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,9 @@ MAX_NAME_LENGTH: Final = 1024
 SHARED_SIDECARS: Final = 2  # all gateways link to this many, so that one may restart
 HEARTBEAT_S: Final = 1.0
 MAX_MISSED_HEARTBEATS: Final = 10
+NEW_S: Final = 2.0  # running gateways try to link twice a second
+AWAY_S: Final = 5.0  # after a broken stream, whose gateway can link again at once
+SILENT_AWAY_S: Final = 60.0  # after silence, which is a frozen gateway or a cut network
 
 
 class WorkerProbes(Protocol):
@@ -50,6 +53,7 @@ class _LinkedGateway:
     outbox: StreamOutbox[LinkResponse] = field(default_factory=StreamOutbox)
     slots: dict[int, tuple[str, bool]] = field(default_factory=dict)  # each one's tenant, and whether it is background work
     missed_heartbeats: int = 0
+    is_leaving: bool = False
 
     def ask_for_probe(self, probe: WorkerProbe) -> None:
         self.outbox.offer(LinkResponse(probe=probe))
@@ -72,6 +76,8 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
         self._epoch = time.time_ns() if is_coordinator else 0
         self._usage = TenantUsage(time.monotonic)  # not the scheduler's, which counts callers without a tenant again
         self._gateways: dict[str, _LinkedGateway] = {}
+        self._away_until: dict[str, float] = {}
+        self._new_until = time.monotonic() + NEW_S
 
     @property
     def binding(self) -> ServiceBinding:
@@ -101,11 +107,15 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
         if len(self._gateways) >= MAX_GATEWAYS:
             raise NoCapacity(f"{MAX_GATEWAYS} gateways are linked already", HEARTBEAT_S)
         self._gateways[name] = _LinkedGateway(name)
+        self._away_until.pop(name, None)
         self._announce()
         return self._gateways[name]
 
     def _leave(self, gateway: _LinkedGateway) -> None:
         del self._gateways[gateway.name]
+        if not gateway.is_leaving and len(self._away_until) < MAX_GATEWAYS:
+            is_silent = gateway.missed_heartbeats >= MAX_MISSED_HEARTBEATS / 2
+            self._away_until[gateway.name] = time.monotonic() + (SILENT_AWAY_S if is_silent else AWAY_S)
         if self._probes is not None:
             self._probes.remove_gateway(gateway.name)
         for slot in list(gateway.slots):
@@ -120,6 +130,10 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
 
     def _roster(self) -> LinkResponse:
         roster = GatewayRoster(gateways=list(self._gateways), coordinator_epoch=self._epoch, sidecars=self._sidecars(SHARED_SIDECARS))
+        now = time.monotonic()
+        self._away_until = {name: until for name, until in self._away_until.items() if until > now}
+        roster.away.extend(self._away_until)
+        roster.is_new = now < self._new_until
         return LinkResponse(roster=roster)
 
     async def _send_heartbeats(self, gateway: _LinkedGateway) -> None:
@@ -133,6 +147,7 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
 
     def _handle(self, gateway: _LinkedGateway, message: LinkRequest) -> None:
         gateway.missed_heartbeats = 0
+        gateway.is_leaving |= message.is_leaving
         kind = message.WhichOneof("kind")
         peer = self._gateways.get(message.peer)
         if kind == "query" and peer is not None:

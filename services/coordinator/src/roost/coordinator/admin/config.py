@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -28,6 +28,7 @@ from roost.coordinator.admin.validation import WriteRules
 from roost.coordinator.lease.leadership import Leadership
 from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.service.auth.tenants import Tenants
+from roost.service.catalogue_file import truncate_names
 from roost.service.telemetry.logs import get_logger
 from roost.v1.admin_pb2 import DescribeModelResponse, WorkerQuery
 
@@ -225,21 +226,23 @@ class ClusterConfig:
                     while not self._is_reported(worker, name, is_wanted=is_wanted):  # noqa: ASYNC110 - the view has no event for this
                         await asyncio.sleep(REPORT_S / 100)
 
-    async def wait_first_report(self, name: str) -> None:
-        """Wait until the scheduler knows a new model on one worker, since a request for it would fail before."""
+    async def wait_first_report(self, model: str, names: Collection[str]) -> list[str]:
+        """Wait until the scheduler knows a model's new names on one worker, since a request would fail before. Return warnings."""
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_REPORT_S):
-                while self._awaits_first_report(name):  # noqa: ASYNC110 - as above
+                while self._awaits_first_report(model, names):  # noqa: ASYNC110 - as above
                     await asyncio.sleep(REPORT_S / 100)
+                return []
+        return [f"No worker has reported {', '.join(truncate_names(sorted(names)))} yet, so requests fail until one does."]
 
-    def _awaits_first_report(self, name: str) -> bool:
-        """Return whether workers have accepted a stored model, and the scheduler knows it on none of them."""
-        entry = self.stored.entries.get((MODEL, name))
-        if entry is None or (MODEL, name) in self.stored.unreadable or overrides_model(entry):
+    def _awaits_first_report(self, model: str, names: Collection[str]) -> bool:
+        """Return whether workers have accepted a stored model, and the scheduler knows one of the names on none of them."""
+        entry = self.stored.entries.get((MODEL, model))
+        if entry is None or (MODEL, model) in self.stored.unreadable or overrides_model(entry):
             return False
         accepting = self.subscribers.with_verdicts(entry, self.subscribers.connected(WORKER)).workers
         live = [each for each in accepting if each in self._view.entries and self._view.entry(each).liveness is Liveness.LIVE]
-        return bool(live) and not any(self.is_offered(name, each) for each in live)
+        return bool(live) and not all(any(self.is_offered(self._view.resolve_alias(name), each) for each in live) for name in names)
 
     def _is_reported(self, worker: ConfigSubscriber, name: str, *, is_wanted: bool) -> bool:
         try:

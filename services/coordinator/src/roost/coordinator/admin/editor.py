@@ -139,6 +139,8 @@ class ConfigEditor:
             await self._undo_if_refused(stored, current)
         warnings += await self._distribute(which, current)
         if entry.kind == MODEL:
+            new_names = {*(() if spec is None else spec.other_names)} - rules.known
+            warnings += await config.wait_first_report(entry.name, new_names | ({entry.name} if current is None else set()))
             stored = await self._with_verdicts(stored)
             warnings += self._workers_that_ignore(entry)
         elif entry.kind == KEY and entry.settings.get("background"):
@@ -236,8 +238,6 @@ class ConfigEditor:
         await subscribers.wait_confirmed(role, CONFIRM_S)
         if role == WORKER:
             await self._config.wait_reported(which[1])
-        if which[0] == MODEL and replaced is None:
-            await self._config.wait_first_report(which[1])
         takes_rights = which[0] == KEY and replaced is not None
         warnings += self._unreached(role, NAME_GATEWAYS_S if takes_rights else REMEMBER_S)
         if which[0] == KEY and (open_ones := [each.hello.name for each in subscribers.connected(GATEWAY) if each.hello.is_open]):

@@ -32,6 +32,7 @@ REFUSED_RETRY_S: Final = 30.0  # for a hub that lacks the call, or denies it
 SILENCE_S: Final = 10.0  # a hub sends a roster every second
 REJOIN_S: Final = 5.0  # every running gateway has linked to a new hub by then
 QUERY_TIMEOUT_S: Final = 5.0
+LEAVING_S: Final = 0.5
 _DENIALS: Final = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 
 Answer = Callable[[str, PeerQuery], Awaitable[PeerReply]]  # takes the calling gateway's id
@@ -119,16 +120,28 @@ class HubLinks:
     @property
     def reaches_all(self) -> bool:
         """Whether `peers` is complete, as far as this gateway knows."""
-        return self._has_reached_hub and not self._cut_off and self._hubs() <= self._tried
+        return self._has_reached_hub and not self._misses_some and self._hubs() <= self._tried
+
+    @property
+    def _misses_some(self) -> bool:
+        """Whether a running gateway may be without a link."""
+        rosters = [link.roster for link in self._links.values()]
+        away = self._cut_off.union(*(each.away for each in rosters)) - {self._name, *self.peers}
+        return bool(away or (rosters and all(each.is_new for each in rosters)))
 
     async def rejoined(self) -> bool:
-        """If all other gateways were cut off with their hub, wait briefly for one. Return False if none comes back."""
+        """If all other gateways have lost their links, wait briefly for one. Return False if none comes back."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(REJOIN_S):
-                while self._cut_off and not self.peers:
+                while self._misses_some and not self.peers:
                     await self.changed()
                 return True
         return False
+
+    async def announce_leaving(self) -> None:
+        """Tell the hubs that nobody need wait for this gateway to return."""
+        links = [link for link in self._links.values() if not link.is_stalled]
+        await asyncio.gather(*(link.call(LinkRequest(release=0, is_leaving=True), LEAVING_S) for link in links))
 
     async def changed(self) -> None:
         """Wait until a roster arrives, or a link fails."""

@@ -27,7 +27,7 @@ Blocks = dict[bytes, bytes]  # by digest
 
 @dataclass(frozen=True, slots=True)
 class ResponseStoreLimits:
-    """Limits on the responses stored for one tenant. At a limit, the oldest responses are evicted first."""
+    """Limits on the responses stored for one tenant. At a limit, the least recently used are evicted first."""
 
     max_responses: int = 10_000
     max_bytes: int = 64 * 1024 * 1024
@@ -46,7 +46,7 @@ class StoredResponse:
     output_by_id: Mapping[str, bytes] = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ResponseDigests:
     """A stored response, with each part as its blocks' digests, concatenated."""
 
@@ -122,6 +122,15 @@ class _TenantResponses:
                 self._size -= len(self.blocks.pop(digest)) + _OVERHEAD_BYTES
         return True
 
+    def renew(self, part: str, ids: Iterable[str], expires_at: float) -> None:
+        holders = self._by_item if part == ITEM else self.responses
+        for each in ids:
+            if (old := holders.get(each)) is None:
+                continue
+            del self._by_expiry[bisect.bisect_left(self._by_expiry, (old.expires_at, old.response_id))]
+            old.expires_at = expires_at
+            bisect.insort(self._by_expiry, (expires_at, old.response_id))
+
     def find(self, part: str, ids: Iterable[str]) -> dict[str, bytes]:
         if part == ITEM:
             return {each: self._by_item[each].items[each] for each in ids if each in self._by_item}
@@ -163,8 +172,15 @@ class ResponseStore:
             table.evict(self._limits, self.clock())
 
     def find(self, tenant: str, part: str, ids: Iterable[str]) -> dict[str, bytes]:
-        """Return the digests of the BODY, CONVERSATION or ITEM for each of the ids that the tenant has here."""
-        return self._table(tenant).find(part, ids)
+        """Return the digests of the BODY, CONVERSATION or ITEM for each of the ids that the tenant has here.
+
+        A response whose CONVERSATION or ITEM is used starts its time anew, since a chat may name it in every turn.
+        """
+        table = self._table(tenant)
+        found = table.find(part, ids)
+        if part != BODY:
+            table.renew(part, found, self.clock() + self._limits.max_age_s)
+        return found
 
     def blocks(self, tenant: str, digests: bytes) -> Blocks:
         """Return those of the blocks that the tenant has here."""

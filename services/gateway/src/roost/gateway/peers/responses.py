@@ -97,8 +97,11 @@ class SharedResponses:
     async def hand_over(self) -> None:
         """Give this gateway's responses to the others, newest first, for up to HAND_OVER_S."""
         self._is_handing_over = True
-        if next(self.local.newest_first(), None) is None:
-            return
+        if next(self.local.newest_first(), None) is not None:
+            await self._offer_all()
+        await self._links.announce_leaving()
+
+    async def _offer_all(self) -> None:
         if not await self._links.rejoined():
             get_logger().warning("stored_responses_lost", why="no coordinator or sidecar links this gateway to the others")
         responses = self.local.newest_first()

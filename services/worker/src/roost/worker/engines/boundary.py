@@ -87,7 +87,7 @@ async def server_load(model: OwnsCache, name: str) -> ServerLoad | None:
         return None
 
 
-async def cache_tokens(model: OwnsCache, name: str) -> int:
+async def cache_tokens(model: OwnsCache, name: str) -> int | None:
     """Call `OwnsCache.cache_tokens`. After an error, the size stays unknown."""
     try:
         return await model.cache_tokens()

@@ -345,8 +345,8 @@ class ServerLoad:
 class OwnsCache(Protocol):
     """A loaded model whose server may manage a prefix cache by itself."""
 
-    async def cache_tokens(self) -> int:
-        """Ask the server how many tokens its cache holds. Return 0 if it does not say."""
+    async def cache_tokens(self) -> int | None:
+        """Ask the server how many tokens its cache holds. Return 0 if it does not say, and None if it has not responded."""
 
     async def server_load(self) -> ServerLoad | None:
         """Ask the server how busy it is. Return None if it does not say."""

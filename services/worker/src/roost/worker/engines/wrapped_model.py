@@ -37,7 +37,7 @@ class WrappedModel:
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         return self._upstream.forward(request, request_id, resume)
 
-    async def cache_tokens(self) -> int:
+    async def cache_tokens(self) -> int | None:
         return await self._upstream.cache_tokens()
 
     async def server_load(self) -> ServerLoad | None:

@@ -16,6 +16,7 @@ from roost.worker.engines.interface import OwnsCache, ServerLoad
 from roost.worker.hosting.server_corrections import ServerCorrections
 
 POLL_S: Final = 2.0
+MAX_POLL_S: Final = 30.0  # for a server whose metrics keep failing
 
 log = get_logger()
 
@@ -32,7 +33,10 @@ class ServerLoads:
     async def follow(self, model: OwnsCache, residency: Residency) -> None:
         """Follow a ready model's server until cancelled."""
         name = residency.name
-        tokens = await boundary.cache_tokens(model, model_of(name))
+        pause_s = POLL_S
+        while (tokens := await boundary.cache_tokens(model, model_of(name))) is None:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, MAX_POLL_S)
         if residency.has_paged_cache:
             self._corrections.stated(residency, tokens)
         if not tokens:  # it has no metrics

@@ -106,13 +106,14 @@ class OpenAIModel:
     def embed(self, embedding: Embedding, request_id: str) -> Events:
         return self._generator.embed(embedding, request_id)
 
-    async def cache_tokens(self) -> int:
-        return cache_tokens_in(await self._metrics())
+    async def cache_tokens(self) -> int | None:
+        metrics = await self._metrics()
+        return None if metrics is None else cache_tokens_in(metrics)
 
     async def server_load(self) -> ServerLoad | None:
-        return server_load_in(await self._metrics())
+        return server_load_in(await self._metrics() or "")
 
-    async def _metrics(self) -> str:
+    async def _metrics(self) -> str | None:
         return await read_metrics(self._upstream.server, self._client) if self.is_open and self._kind.owns_cache else ""
 
     async def wait_lost(self) -> str:

@@ -15,19 +15,23 @@ from roost.worker.engines.upstream.server import Server
 from roost.worker.timeouts import scaled_timeout
 
 MAX_METRICS_BYTES: Final = 4 * 1024 * 1024
+_BUSY: Final = (408, 429, 500, 502, 503, 504)
 _VLLM: Final = "vllm:cache_config_info"
 _SGLANG: Final = "sglang:max_total_num_tokens"
 _WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
 _FILL: Final = ("vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc", "sglang:token_usage")
 
 
-async def read_metrics(server: Server, client: httpx.AsyncClient) -> str:
-    """Return the server's page of metrics, or "" if it has none."""
+async def read_metrics(server: Server, client: httpx.AsyncClient) -> str | None:
+    """Return the server's page of metrics, "" if it has none, or None if it cannot say at present."""
     try:
         request = client.build_request("GET", f"{server.root_url}/metrics")
         async with scaled_timeout(server.check_timeout_s), open_response(client, request) as response:
-            return await read_text(response, MAX_METRICS_BYTES)
-    except (TimeoutError, httpx.HTTPError, httpx.InvalidURL):
+            is_busy = response.status_code in _BUSY
+            return None if is_busy else await read_text(response, MAX_METRICS_BYTES)
+    except (TimeoutError, httpx.HTTPError):
+        return None
+    except httpx.InvalidURL:
         return ""
 
 
