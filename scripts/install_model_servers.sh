@@ -2,7 +2,7 @@
 # install_model_servers.sh [SERVER...]: install the model servers that tests/real_servers and bench/worker/bench_swapping.py run.
 # Servers: ollama llama.cpp whisper.cpp (with micromamba), transformers mlserver (from PyPI).
 # smolvlm is a model with its projector, which llama.cpp's converter makes from the Hugging Face hub; it needs transformers.
-# Clients: inspect, grpcurl, and the coding agents codex opencode (with npm).
+# Clients: inspect, grpcurl, and the coding agents codex claude opencode (with npm).
 # The default is all of them, about 4 GB, without the agents if npm is missing.
 # Each gets its own prefix, because their libraries conflict. The programs are linked into $ROOST_TEST_SERVERS/bin.
 set -euo pipefail
@@ -57,7 +57,7 @@ install() {
 
 if [ $# -eq 0 ]; then
   set -- ollama llama.cpp whisper.cpp transformers mlserver smolvlm inspect grpcurl
-  if command -v npm >/dev/null; then set -- "$@" codex opencode; fi
+  if command -v npm >/dev/null; then set -- "$@" codex claude opencode; fi
 fi
 for server in "$@"; do
   case $server in
@@ -70,7 +70,8 @@ for server in "$@"; do
     inspect) install inspect from_pypi inspect-ai==0.3.298 openai==3.76.1 ;;
     grpcurl) install grpcurl from_conda_forge grpcurl=1.9.3 ;;
     codex) install codex from_npm @openai/codex@0.177.3 ;;
+    claude) install claude from_npm @anthropic-ai/claude-code@2.1.358 ;;
     opencode) install opencode from_npm opencode-ai@1.19.5 ;;
-    *) echo "unknown server: $server; choose from ollama, llama.cpp, whisper.cpp, transformers, mlserver, smolvlm, inspect, grpcurl, codex and opencode" >&2; exit 2 ;;
+    *) echo "unknown server: $server; choose from ollama, llama.cpp, whisper.cpp, transformers, mlserver, smolvlm, inspect, grpcurl, codex, claude and opencode" >&2; exit 2 ;;
   esac
 done

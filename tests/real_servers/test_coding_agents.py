@@ -1,17 +1,18 @@
-"""The real Codex CLI and opencode through a real gateway and worker.
+"""The real Codex CLI, Claude Code and opencode through a real gateway and worker.
 
 The model server is a stand-in with only chat completions and, like Qwen 3.5's template, room for one system message.
 """
 
 import itertools
 import json
+import re
 import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import slow_start
-from coding_agents import codex, opencode
+from coding_agents import claude, codex, opencode
 from example_cluster import ONE_AT_A_TIME, example_cluster, needs
 from hang_timeout import HANG_TIMEOUT_S
 from scripted_server import scripted_server
@@ -101,6 +102,66 @@ def test_opencode_completes_a_turn_with_a_tool_call(running, note):
     turn = opencode(note.parent, url, "m", "Read the note.")
     assert (turn.code, note.read_text() in turn.answer) == (0, True), turn.log
     assert_each_prompt_extends_the_last(server)
+
+
+class LongTask:
+    """A model that reads many long files, two in each answer. It rejects a prompt beyond its context, as llama.cpp does."""
+
+    FILES = 32
+
+    def __init__(self, folder, context_tokens, read):
+        self.summaries, self.seen = 0, set()
+        self._context_tokens, self._read = context_tokens, read
+        self._unread = [folder / f"{number}.txt" for number in range(self.FILES)]
+        for number, file in enumerate(self._unread):
+            file.write_text(f"note-{number}.\n" + "".join(f"{uuid.uuid4()} {uuid.uuid4()}\n" for _ in range(100)))
+
+    def __call__(self, call):
+        if call.path != CHAT:
+            return call.reply({"detail": "Not Found"}, 404)
+        body = call.request_seen.json
+        tokens = len(json.dumps(body)) // 4
+        if tokens > self._context_tokens:
+            message = f"request ({tokens} tokens) exceeds the available context size ({self._context_tokens} tokens)"
+            return call.reply({"error": {"code": 400, "message": message, "type": "exceed_context_size_error"}}, 400)
+        self.seen.update(re.findall(r"note-\d+", json.dumps(body["messages"])))
+        deltas = self._deltas(body)
+        end = {"index": 0, "delta": {}, "finish_reason": "tool_calls" if "tool_calls" in deltas[0] else "stop"}
+        usage = {"prompt_tokens": tokens, "completion_tokens": 9, "total_tokens": tokens + 9}
+        chunks = [{"choices": [{"index": 0, "delta": delta}]} for delta in deltas]
+        return call.stream([*chunks, {"choices": [end]}, {"choices": [], "usage": usage}, b"data: [DONE]\n\n"])
+
+    def _deltas(self, body):
+        if not body.get("tools") or re.search("COMPACTION|create a detailed summary", json.dumps(body["messages"][-1])):
+            self.summaries += 1
+            return [{"content": "<summary>Some files have been read.</summary>"}]
+        deltas = []
+        for index, file in enumerate(self._unread[:2]):
+            name, arguments = self._read(file)
+            text = json.dumps(arguments)
+            deltas.append({"tool_calls": [{"index": index, "id": f"c{file.stem}", "function": {"name": name, "arguments": text[:9]}}]})
+            deltas.append({"tool_calls": [{"index": index, "function": {"arguments": text[9:]}}]})
+        del self._unread[:2]
+        return deltas or [{"content": "FINISHED"}]
+
+
+@pytest.mark.parametrize(
+    ("agent", "context_tokens", "read"),
+    [
+        pytest.param(codex, 32768, lambda file: ("exec_command", {"cmd": f"cat {file}", "login": False}), marks=needs("codex")),
+        pytest.param(claude, 65536, lambda file: ("Read", {"file_path": str(file)}), marks=needs("claude")),
+        pytest.param(claude, 30000, lambda file: ("Read", {"file_path": str(file)}), marks=needs("claude")),
+        pytest.param(opencode, 32768, lambda file: ("read", {"filePath": str(file)}), marks=needs("opencode")),
+    ],
+    ids=["codex", "claude", "claude learns the context from the error", "opencode"],
+)
+def test_an_agent_finishes_a_task_that_outgrows_the_context(running, tmp_path, agent, context_tokens, read):
+    server, url = running
+    server.script = task = LongTask(tmp_path, context_tokens, read)
+    turn = agent(tmp_path, url, "m", "Read all files.", 4 * HANG_TIMEOUT_S)
+    assert (turn.code, "FINISHED" in turn.answer) == (0, True), turn
+    assert task.summaries
+    assert len(task.seen) >= LongTask.FILES - 2 * task.summaries  # the last results before a summary may be left out of it
 
 
 @needs("codex", "opencode")

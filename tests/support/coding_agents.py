@@ -1,4 +1,4 @@
-"""Run the real Codex CLI and opencode for one turn against a gateway.
+"""Run the real Codex CLI, Claude Code and opencode for one turn against a gateway, with the settings that the guide prints.
 
 Each gets an empty home folder, with telemetry and update checks off. Any request for another host goes to a stand-in proxy that rejects it.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -18,18 +19,15 @@ from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH
 from scripted_server import scripted_server
 
-CODEX_CONFIG = """
-model = "{model}"
-model_provider = "roost"
+GUIDE = Path(__file__).parents[2] / "docs/guides/agents.md"
+CODEX_OFF = """
 check_for_update_on_startup = false
 analytics.enabled = false
 feedback.enabled = false
 otel.metrics_exporter = "none"
-features = {{ apps = false, plugins = false, shell_snapshot = false }}
-
-[model_providers.roost]
-name = "Roost"
-base_url = "{url}/v1"
+features = { apps = false, plugins = false, shell_snapshot = false }
+"""
+CODEX_NO_RETRIES = """
 request_max_retries = 0
 stream_max_retries = 0
 """
@@ -45,17 +43,28 @@ class AgentTurn:
     log: str
 
 
+def guide_settings(language: str, url: str, model: str) -> str:
+    """Return the guide's block of this language, for another gateway and model."""
+    [block] = re.findall(rf"```{language}\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    return block.replace("http://127.0.0.1:8080", url).replace("coder", model)
+
+
 def codex(folder: Path, url: str, model: str, prompt: str, timeout_s: float = HANG_TIMEOUT_S) -> AgentTurn:
     """Run `codex exec` in `folder`, without a sandbox, which most containers cannot provide."""
     (home := folder / "home/.codex").mkdir(parents=True)
-    (home / "config.toml").write_text(CODEX_CONFIG.format(model=model, url=url))
+    (home / "config.toml").write_text(CODEX_OFF + guide_settings("toml", url, model) + CODEX_NO_RETRIES)
     return _run(["codex", "exec", "--skip-git-repo-check", "--sandbox", "danger-full-access", prompt], folder, {}, timeout_s)
+
+
+def claude(folder: Path, url: str, model: str, prompt: str, timeout_s: float = HANG_TIMEOUT_S) -> AgentTurn:
+    """Run `claude --print` in `folder`. It may read that folder's files without asking."""
+    settings = dict(re.findall(r"export (\w+)=(\S+)", guide_settings("sh", url, model)))
+    return _run(["claude", "--print", prompt], folder, settings | {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}, timeout_s)
 
 
 def opencode(folder: Path, url: str, model: str, prompt: str, timeout_s: float = HANG_TIMEOUT_S) -> AgentTurn:
     """Run `opencode run` in `folder`."""
-    provider = {"npm": "@ai-sdk/openai-compatible", "options": {"baseURL": f"{url}/v1"}, "models": {model: {}}}
-    config = {"provider": {"roost": provider}, "enabled_providers": ["roost"], "model": f"roost/{model}", "snapshot": False}
+    config = json.loads(guide_settings("json", url, model)) | {"enabled_providers": ["roost"], "snapshot": False}
     settings = {f"OPENCODE_DISABLE_{name}": "1" for name in OPENCODE_OFF}
     settings |= {"OPENCODE_CONFIG_CONTENT": json.dumps(config), "npm_config_offline": "true"}
     return _run(["opencode", "run", "--title", "test", prompt], folder, settings, timeout_s)

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import inspect
+import pickle
 
 import grpc
 import pytest
@@ -93,6 +94,12 @@ def test_a_rejection_comes_back_as_what_was_raised(error: RoostError) -> None:
 def test_every_public_attribute_of_a_rejection_travels(error: RoostError) -> None:
     derived = {errors.WorkerUnreachable: {"why"}, errors.EngineFailed: {"is_model_lost"}}.get(type(error), set())  # the worker's own
     assert set(vars(error)) - derived == set(STATUS[type(error)].attributes)
+
+
+@pytest.mark.parametrize("error", [*ONE_OF_EACH, RemoteError(grpc.StatusCode.INTERNAL, "NEW", "why")], ids=lambda error: error.reason)
+def test_an_error_can_leave_a_process_pool(error):
+    copy = pickle.loads(pickle.dumps(error))  # noqa: S301
+    assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
 
 def test_a_bad_field_is_named_in_bad_request() -> None:

@@ -17,10 +17,14 @@ from gateways import gateway_for
 from hang_timeout import HANG_TIMEOUT_S
 from openai.types.chat import ChatCompletionMessageParam
 
+from roost.client import Phase, Progress
 from roost.cluster.errors import InvalidField, NoCapacity
 from roost.gateway.app import RunningGateway
+from roost.gateway.backend import _ForwardedReply
+from roost.gateway.forwarding.summary import summarize_json
 from roost.gateway.http.server import MAX_HEAD_BYTES
 from roost.relay.messages import MAX_BODY_BYTES
+from roost.relay.routes import CHAT
 from roost.service.process.startup import PortTaken
 from roost.v1 import worker_pb2
 
@@ -315,6 +319,15 @@ async def test_a_long_gap_between_tokens_is_filled_with_keepalives_for_proxies(
     async with httpx.AsyncClient() as client:
         response = await client.post(f"{url_of(running)}/v1/{route}", json={"model": "tiny", "stream": True, **fields})
     assert [line for line in response.text.splitlines() if line.startswith(":")] == [": loading tiny"] * 6
+
+
+@pytest.mark.parametrize(
+    ("text", "first"), [("a" * 100, 3), ("a" * 4000, 50), ("data:image/png;base64," + "a" * 4000, 3)], ids=["short", "long", "picture"]
+)
+def test_a_prompt_that_looks_overlong_keeps_its_status_open_for_as_long_as_proxies_wait(text, first):
+    summary = summarize_json(CHAT, json.dumps({"model": "m", "stream": True, "messages": [{"role": "user", "content": text}]}).encode())
+    reply = _ForwardedReply(CHAT, summary, float, {"m": 1000}.get)
+    assert next(second for second in range(1, 60) if reply.accept(Progress(Phase.QUEUED))) == first
 
 
 async def test_a_stream_survives_the_death_of_its_worker(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:

@@ -173,6 +173,18 @@ async def test_a_missing_route_is_not_counted_as_a_failed_request(stack, monkeyp
     assert results == ["ok"]
 
 
+async def test_a_translated_request_counts_once_against_its_tenants_rate(stack, server, tmp_path):
+    (tenants := tmp_path / "tenants.toml").write_text("[others]\nrequests_per_s = 0.001\n")
+    async with (
+        gateway_for(stack[0].address, tenants=tenants, patience_s=HANG_TIMEOUT_S) as running,
+        httpx.AsyncClient(timeout=HANG_TIMEOUT_S) as http,
+    ):
+        url, body = f"http://127.0.0.1:{running.http_port}{MESSAGES}", {"model": "remote", "max_tokens": 9, "messages": HI}
+        await http.get(f"http://127.0.0.1:{running.http_port}/v1/responses/unknown")  # waits for the link to the coordinator
+        assert [(await http.post(url, json=body)).status_code for _ in range(2)] == [200, 429]
+    assert [path for path, _ in server.requests] == [MESSAGES, CHAT]
+
+
 async def test_a_stream_is_translated_after_keepalive_comments_have_started_it(stack, server):
     server.delay_s = QUIET_HEARTBEATS + 1.5
     # The worker reports the delay as a stall, so the request needs the time to return to it.

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from roost.gateway.translation.anthropic_response import MessageWriter
 from roost.gateway.translation.from_chat import ChatOutput
 from roost.gateway.translation.responses_from_chat import ResponseBuilder
 from roost.gateway.translation.responses_tools import ToolTable
@@ -18,6 +19,8 @@ def fragment(name, arguments, **fields):
 STREAMS = {
     "as OpenAI": [fragment("f", '{"a"', index=0, id="1"), fragment(None, ": 1}", index=0), fragment("g", "{}", index=1, id="2")],
     "repeated": [fragment("f", '{"a"', index=0, id="1"), fragment("f", ": 1}", index=0, id="1"), fragment("g", "{}", index=1, id="2")],
+    "interleaved": [fragment("f", '{"a"', index=0, id="1"), fragment("g", "{}", index=1, id="2"), fragment(None, ": 1}", index=0)],
+    "no arguments": [fragment("f", '{"a": 1}', index=0, id="1"), fragment("g", "", index=1, id="2")],
     "one index": [fragment("f", {"a": 1}, index=0, id="1"), fragment("g", "{}", index=0, id="2")],
     "one index and no ids": [fragment("f", '{"a": 1}', index=0), fragment("g", "{}", index=0)],
     "no index": [fragment("f", '{"a"'), fragment(None, ": 1}"), fragment("g", "{}")],
@@ -49,13 +52,33 @@ def by_responses(events):
     return [(item["call_id"], item["name"], json.loads(item["arguments"])) for item in last["response"]["output"]]
 
 
-@pytest.mark.parametrize("join", [by_chat, by_anthropic_and_ollama, by_responses])
+def by_anthropic_stream(events):
+    writer, blocks = MessageWriter("m", "request", ()), []
+    for _, event in split_events(b"".join(writer.feed(write_event(each)) for each in events) + writer.finish()):
+        if event["type"] == "content_block_start":
+            blocks.append([event["content_block"]["id"], event["content_block"]["name"], ""])
+        elif event["type"] == "content_block_delta":
+            blocks[-1][2] += event["delta"]["partial_json"]
+    return [(call_id, name, json.loads(arguments)) for call_id, name, arguments in blocks]
+
+
+@pytest.mark.parametrize("join", [by_chat, by_anthropic_and_ollama, by_anthropic_stream, by_responses])
 @pytest.mark.parametrize("stream", STREAMS)
 def test_calls_are_separate_whole_and_have_their_own_ids(stream, join):
     events = [{"choices": [{"delta": {"tool_calls": [each]}}]} for each in STREAMS[stream]]
+    if (stream, join) == ("no arguments", by_chat):
+        events.append({"choices": [{"delta": {"tool_calls": [fragment(None, "{}", index=1)]}}]})  # the worker adds that
     first, second = join([*events, {"choices": [{"delta": {}, "finish_reason": "tool_calls"}]}])
     assert (first[1:], second[1:]) == (("f", {"a": 1}), ("g", {}))
     assert first[0] != second[0]
+
+
+def test_anthropics_later_calls_stream_as_they_are_written():
+    writer = MessageWriter("m", "request", ())
+    for index, piece in ((0, '{"a": "one'), (0, '"}'), (1, '{"a": "two'), (1, "more"), (1, '"}'), (2, '{"a": "three')):
+        event = {"choices": [{"delta": {"tool_calls": [fragment("f", piece, index=index, id=str(index))]}}]}
+        *_, (_, last) = split_events(writer.feed(write_event(event)))
+        assert (last["index"], last["delta"]["partial_json"]) == (index, piece)
 
 
 def test_a_custom_tools_call_keeps_its_form():

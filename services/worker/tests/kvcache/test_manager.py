@@ -125,8 +125,8 @@ def test_short_text_and_embeddings_run_beside_a_stream_that_is_promised_the_whol
     assert PauseCall(short) in cache.grow(promised, 3900)
 
 
-@pytest.mark.parametrize(("is_background", "is_saved", "verdict"), [(False, True, Grow), (True, True, RunCall), (False, False, RunCall)])
-def test_a_second_agent_asks_for_a_restart_unless_the_first_is_background_work_or_would_lose_its_prefill(
+@pytest.mark.parametrize(("is_background", "is_saved", "verdict"), [(False, True, Grow), (True, True, RunCall), (False, False, Grow)])
+def test_a_second_agent_asks_for_a_restart_unless_the_first_is_background_work_and_counts_its_lost_prefill(
     monkeypatch, is_background, is_saved, verdict
 ):
     if not is_saved:
@@ -136,7 +136,33 @@ def test_a_second_agent_asks_for_a_restart_unless_the_first_is_background_work_o
     first.use = first.use._replace(is_background=is_background)
     second = cache.request(500, offers_tools=True)
     second.may_evict = False
-    assert kinds(cache.manager.arrive(second)) == [verdict]
+    [effect] = cache.manager.arrive(second)
+    assert type(effect) is verdict
+    assert is_background or (effect.shortage.lost_s == 0) == is_saved
+
+
+@pytest.mark.parametrize(("tokens_per_s", "pauses"), [(20, False), (900, True)])
+def test_a_faster_server_keeps_a_wider_margin(tokens_per_s, pauses):
+    cache = Cache(8192)
+    old, young = cache.start(3000), cache.start(3000)
+    assert cache.manager.progress(old, 3000, 1500, tokens_per_s) == [PauseCall(young)] * pauses
+
+
+def test_text_pauses_before_a_younger_request_whose_tool_call_is_held():
+    cache = Cache(8192, 64_000)
+    growing, text, held = (cache.start(2000) for _ in range(3))
+    assert not cache.manager.promise_tool_call(held)
+    assert cache.grow(growing, 2000) == [PauseCall(text)]
+
+
+def test_a_request_starts_only_once_the_cells_that_it_needs_are_erased():
+    cache = Cache(8192)
+    cache.leave_idle(5000)
+    request = cache.request(5000)
+    [save] = cache.manager.arrive(request)
+    [erase] = cache.manager.end_step(save, is_ok=True)
+    assert type(erase) is Erase
+    assert kinds(cache.manager.end_step(erase, is_ok=True)) == [RunCall]
 
 
 def test_a_larger_cache_is_asked_for_with_whether_the_running_requests_can_pause():

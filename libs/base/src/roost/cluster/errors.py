@@ -27,6 +27,16 @@ class RoostError(Exception):
         """Remove the secrets of URLs from the message, which clients and logs get."""
         super().__init__(*[without_secrets(each) if isinstance(each, str) else each for each in args])
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Let it be pickled and copied, although the subclasses' arguments differ from `args`. A process pool needs that."""
+        return _restored_error, (type(self), self.args), vars(self)
+
+
+def _restored_error(kind: type[RoostError], args: tuple[object, ...]) -> RoostError:
+    error = kind.__new__(kind)
+    error.args = args
+    return error
+
 
 # --- authentication and authorization ---
 

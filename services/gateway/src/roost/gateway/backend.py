@@ -23,7 +23,16 @@ from roost.gateway.forwarding.summary import RequestSummary, summarize_form, sum
 from roost.gateway.http.call import EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
 from roost.gateway.http.deadlines import time_left_s
 from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_response
-from roost.gateway.http.keepalive import CATCHING_UP, HEARTBEAT_S, QUIET_HEARTBEATS, keepalive_comment, stream_headers, worker_headers
+from roost.gateway.http.keepalive import (
+    CATCHING_UP,
+    HEARTBEAT_S,
+    QUIET_HEARTBEATS,
+    QUIET_HEARTBEATS_IF_OVERLONG,
+    keepalive_comment,
+    may_be_overlong,
+    stream_headers,
+    worker_headers,
+)
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.models.expiry import ModelExpirer
 from roost.gateway.requests.generations import Generations
@@ -106,7 +115,7 @@ class Backend:
             yield await joined(route, lambda: self.send(call, route, streamed, path, is_joined=True))
             return
         should_forward = await self._should_forward(route, summary)
-        reply = _ForwardedReply(route, summary, time.monotonic)
+        reply = _ForwardedReply(route, summary, time.monotonic, self.models.context_tokens)
         if should_forward:
             try:
                 while True:  # inlined, because another generator would add cost per token
@@ -198,8 +207,9 @@ def _session_of(call: HttpCall) -> str:
 class _ForwardedReply:
     """Turns the events of a forwarded request into its HTTP reply, across failovers. No IO."""
 
-    def __init__(self, route: Route, summary: RequestSummary, clock: Callable[[], float]) -> None:
+    def __init__(self, route: Route, summary: RequestSummary, clock: Callable[[], float], context_of: Callable[[str], int]) -> None:
         self._clock = clock
+        self._context_of = context_of
         self.failover = StreamFailover(route.stream, can_continue=summary.can_continue)
         self.has_started = False
         self._summary = summary
@@ -230,11 +240,18 @@ class _ForwardedReply:
         elif type(event) is Scheduled:
             self._whole, self._routing, self._chosen = None, worker_headers(event.decision), event.decision.model
         elif type(event) is Progress and self._summary.is_stream and not self._summary.is_joined:
-            self._heartbeats += 1
-            return keepalive_comment(event, self._summary.model, self._heartbeats)
+            return self._while_waiting(event)
         elif type(event) is Completed and self._whole is None:
             self.failover.check_complete()
         return b""
+
+    def _while_waiting(self, progress: Progress) -> bytes:
+        """Return a keep-alive comment, unless it would take the status from an error that the model's server will probably give."""
+        self._heartbeats += 1
+        is_early = not self.has_started and QUIET_HEARTBEATS <= self._heartbeats < QUIET_HEARTBEATS_IF_OVERLONG
+        if is_early and may_be_overlong(self._summary.body, self._context_of(self._summary.model)):
+            return b""
+        return keepalive_comment(progress, self._summary.model, self._heartbeats)
 
     def _while_catching_up(self) -> bytes:
         """Return a keep-alive comment if one is due. A worker that generates sends no heartbeats."""

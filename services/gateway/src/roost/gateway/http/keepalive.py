@@ -11,11 +11,18 @@ from roost.gateway.http.call import RawHeaders
 
 # A comment starts the stream with status 200, so the first heartbeats (1 per second) are skipped: a rejection keeps its own status.
 QUIET_HEARTBEATS: Final = 3
+QUIET_HEARTBEATS_IF_OVERLONG: Final = 50  # proxies usually wait 60 s
+TOKEN_BYTES: Final = 3.5  # as in source code; prose has more
 HEARTBEAT_S: Final = 1.0
 CATCHING_UP: Final = b": running the request again after a failover\n\n"
 _WORKER: Final = b"x-roost-worker"
 MODEL_HEADER: Final = b"x-roost-model"
 _PHASES: Final = {Phase.LOADING: "loading", Phase.QUEUED: "waiting for", Phase.PREFILL: "reading the prompt for", Phase.DECODE: "running"}
+
+
+def may_be_overlong(body: bytes, context_tokens: int) -> bool:
+    """Return whether a request's text probably exceeds a context. Only the model's server can tell, and agents compact at its status."""
+    return 0 < context_tokens * TOKEN_BYTES < len(body) and b";base64," not in body and b'"base64"' not in body
 
 
 def keepalive_comment(progress: Progress, model: str, heartbeats: int) -> bytes:

@@ -36,13 +36,15 @@ class DirectoryEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     lacks_tools: bool = False
     lacks_pictures: bool = False
     adds_stop: bool = False
+    context_tokens: int = 0
 
 
 def _listed(snapshot: ModelSnapshot) -> DirectoryEntry:
     model = snapshot.model
     members = () if model.group is None else model.group.models
     lacks_tools = model.lacks_tools or not may_have_http_server(model.engine)
-    return DirectoryEntry(model.name, model.engine, model.aliases, members, lacks_tools, model.lacks_pictures, model.adds_stop)
+    abilities = lacks_tools, model.lacks_pictures, model.adds_stop
+    return DirectoryEntry(model.name, model.engine, model.aliases, members, *abilities, model.context_tokens)
 
 
 class ModelDirectory:
@@ -137,6 +139,11 @@ class ModelDirectory:
     def adds_stop(self, name: str) -> bool:
         """Return whether the settings of a model that may serve this name add stop strings to a request."""
         return any(self._models[member].adds_stop for member in self.models_of(name) if member in self._models)
+
+    def context_tokens(self, name: str) -> int:
+        """Return the longest context of the models that may serve this name, or 0 if one is unknown."""
+        contexts = [self._models[member].context_tokens if member in self._models else 0 for member in self.models_of(name)]
+        return max(contexts) if contexts and all(contexts) else 0
 
     def resolve_alias(self, name: str) -> str:
         """Return the model's name for an alias, and any other name unchanged."""

@@ -44,14 +44,14 @@ class SharedLimits:
                 new.outbox.put(LinkRequest(claim=claim))
 
     @asynccontextmanager
-    async def serving(self, tenant: str, *, is_background: bool) -> AsyncIterator[None]:
+    async def serving(self, tenant: str, *, is_background: bool, takes_rate: bool = True) -> AsyncIterator[None]:
         """Count one running request for the duration of the block. Raises TenantLimit.
 
         Background requests can wait for the rate, so they call `take_background_rate` themselves.
         """
         limits, usage = self.tenants.limits(tenant), self.tenants.usage
         usage.check_running(tenant, limits.at_once, is_background=is_background)
-        rate = 0.0 if is_background else limits.requests_per_s
+        rate = limits.requests_per_s if takes_rate and not is_background else 0.0
         slot = next(self._numbers) if limits.at_once else 0
         if slot:
             self._slots[slot] = TenantClaim(tenant=tenant, is_background=is_background, slot=slot)

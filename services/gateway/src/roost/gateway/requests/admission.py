@@ -66,14 +66,15 @@ class Admission:
         """Count a request against its tenant's limits for the duration of a block. Entering that raises TenantLimit."""
         if not self._tenants.is_enabled:
             return nullcontext()
-        return self._tenant_limits.serving(served.tenant, is_background=served.is_background)
+        is_first_run = not served.replaces  # a translation or a fallback is the same request
+        return self._tenant_limits.serving(served.tenant, is_background=served.is_background, takes_rate=is_first_run)
 
     async def wait_for_rate(self, served: ServedRequest) -> AsyncGenerator[Progress, None]:
         """Wait until a background request's tenant has some of its rate left, with a report each second.
 
         Raises NoCapacity at its wait limit or its timeout.
         """
-        if not self._tenants.is_enabled:
+        if not self._tenants.is_enabled or served.replaces:
             return
         limit_s = min(self._limits.background_wait_s, served.request.options.get("timeout_s") or math.inf)
         taking = asyncio.create_task(self._take_rate(served.tenant))

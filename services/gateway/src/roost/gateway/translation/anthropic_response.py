@@ -18,8 +18,8 @@ _STOP_REASONS: Final = {"length": "max_tokens", "content_filter": "refusal"}
 class MessageWriter:
     """Converts one chat completion to an Anthropic message. Call `whole()`, or `feed()` per chunk and then `finish()`. All raise ApiError.
 
-    Anthropic streams content blocks one after another, but a chat completion may interleave tool calls. So the first tool call is streamed
-    as it arrives, and all other output that comes after its start is buffered until the stream ends.
+    Anthropic streams content blocks one after another, but a chat completion may interleave tool calls. So a tool call is streamed once
+    those before it are complete, and text that comes after the first has started is buffered until the stream ends.
     """
 
     def __init__(self, model: str, request_id: str, stop_sequences: Sequence[str]) -> None:
@@ -30,7 +30,8 @@ class MessageWriter:
         self._has_started = False
         self._index = -1
         self._open_type = ""
-        self._sent_fragments = 0  # of the first call
+        self._opened_calls = 0
+        self._sent_fragments = 0  # of the last of those
         self._buffered: dict[str, list[str]] = {"thinking": [], "text": []}
 
     def whole(self, response: FullResponse) -> bytes:
@@ -56,7 +57,7 @@ class MessageWriter:
         if not self._output.finish_reason:
             raise BadServerOutput("ended its stream without a finish reason")
         for call, arguments in self._output.complete_calls():
-            if not (self._sent_fragments and call is self._output.calls[0]):
+            if call.index >= self._opened_calls:
                 self._open(_tool_block(call, {}))
                 self._delta({"type": "input_json_delta", "partial_json": json.dumps(arguments)})
         for kind, texts in self._buffered.items():
@@ -78,17 +79,27 @@ class MessageWriter:
                 message={**self._named_head(), "content": [], "stop_reason": None, "stop_sequence": None, "usage": self._usage()},
             )
         for kind, text in (("thinking", piece.thinking), ("text", piece.text)):
-            if not self._sent_fragments:
+            if not self._opened_calls:
                 self._write_text(kind, text)
             elif text:
                 self._buffered[kind].append(text)
-        first = self._output.calls[0] if self._output.calls else None
-        if first is not None and first.name and (fragment := "".join(first.fragments[self._sent_fragments :])):
-            if not self._sent_fragments:
-                if fragment.isspace():  # the SDK cannot parse white space alone
-                    return
-                self._open(_tool_block(first, {}))
-            self._sent_fragments = len(first.fragments)
+        self._write_arguments()
+        while self._can_open_call():
+            self._open(_tool_block(self._output.calls[self._opened_calls], {}))
+            self._opened_calls += 1
+            self._sent_fragments = 0
+            self._write_arguments()
+
+    def _can_open_call(self) -> bool:
+        calls, opened = self._output.calls, self._opened_calls
+        if len(calls) == opened or not (calls[opened].name and calls[opened].has_arguments):  # the SDK cannot parse white space alone
+            return False
+        return not opened or calls[opened - 1].is_complete
+
+    def _write_arguments(self) -> None:
+        fragments = self._output.calls[self._opened_calls - 1].fragments if self._opened_calls else []
+        if fragment := "".join(fragments[self._sent_fragments :]):
+            self._sent_fragments = len(fragments)
             self._delta({"type": "input_json_delta", "partial_json": fragment})
 
     def _write_text(self, kind: str, text: str) -> None:

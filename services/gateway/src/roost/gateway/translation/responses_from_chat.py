@@ -188,6 +188,8 @@ class ResponseBuilder:
         if item.kind is _CUSTOM_CALL:
             item.pieces = [_custom_input(item)]
             self._emit(f"{item.kind.event}.delta", **item.position(), delta=item.pieces[0])
+        if item.kind is _FUNCTION_CALL and status == "completed" and not any(map(str.strip, item.pieces)):
+            self._append(item, "{}")  # clients parse it
         name = {"name": item.fields["name"]} if item.kind is _FUNCTION_CALL else {}
         if item.kind.event:
             self._emit(f"{item.kind.event}.done", **item.position(), **item.text(), **name)

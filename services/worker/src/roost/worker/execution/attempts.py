@@ -215,10 +215,13 @@ class RequestAttempts:
                 job, shortage.own_tokens, shortage.all_tokens, now, shortage.max_restart_s, delays_restart=shortage.delays_restart
             )
             run.is_queued = True
+        elif shortage.is_for_tool_calls and response is not None:
+            response.may_evict = True
+            max_restart_s = self._core.expected.hold_s(job.replica) - shortage.lost_s
+            run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, max_restart_s, now, pauses_others=True)
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
-            pauses_others = shortage.wanted_tokens > 0
-            run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, shortage.max_restart_s, now, pauses_others=pauses_others)
+            run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, shortage.max_restart_s, now)
         elif response is not None:
             grow = self._resizer.wait_to_grow if shortage.delays_restart else self._resizer.grow
             run.is_queued = any(grow(job, need, now) for need in run.fit.needs_for(shortage, response.generated_tokens))

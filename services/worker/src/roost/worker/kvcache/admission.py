@@ -96,7 +96,9 @@ class Shortage(NamedTuple):
 
     With `max_restart_s`, conversations evict each other, and each eviction writes a whole one to disk. A larger cache is then worth a
     restart of that many seconds. If `all_tokens` is 0, the request could run now, and `own_tokens` would hold all conversations.
-    With `wanted_tokens` too, the cache is for the tool calls of several requests, and the others may pause for it.
+
+    `is_for_tool_calls`: the request could run now, and `own_tokens` would let several call a tool at once. The others may pause for a
+    restart, which costs them `lost_s` of prefill.
 
     `delays_restart`: a running request cannot pause, so a restart would have to wait for its end.
     """
@@ -106,6 +108,8 @@ class Shortage(NamedTuple):
     max_restart_s: float = 0.0
     wanted_tokens: int = 0
     delays_restart: bool = False
+    is_for_tool_calls: bool = False
+    lost_s: float = 0.0
 
 
 AFTER_RESTART: Final = Shortage(0)

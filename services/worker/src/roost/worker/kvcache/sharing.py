@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.worker.conversations.matching import SlotContent
@@ -22,8 +21,6 @@ from roost.worker.kvcache.effects import CacheRequest
 from roost.worker.kvcache.slots import CacheAllocation
 from roost.worker.kvcache.table import SlotTable
 
-QUICK_RESTART_S: Final = 5.0  # about as long as the median tool call, which would otherwise be held back
-
 
 def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | None:
     """Return the cache in which all foreground requests that offer tools could call one at once, if it is time to ask for it."""
@@ -35,8 +32,7 @@ def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | N
     cells = sum(min(limit, each.cells_for(min(each.max_tokens or LONG_TOKENS, LONG_TOKENS))) for each in claims)
     if len(claims) == 1 or table.fits(cells):
         return None
-    max_restart_s = QUICK_RESTART_S - sum(_lost_prefill_s(table, each) for each in running)
-    return Shortage(cells, max_restart_s=max_restart_s, wanted_tokens=cells) if max_restart_s > 0 else None
+    return Shortage(cells, is_for_tool_calls=True, lost_s=sum(_lost_prefill_s(table, each) for each in running))
 
 
 def _lost_prefill_s(table: SlotTable, allocation: CacheAllocation) -> float:
