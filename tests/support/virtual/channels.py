@@ -113,7 +113,7 @@ class Channel:
                 return
         raise rpc_error(grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses")
 
-    def _method(self, method, request_serializer=None, response_deserializer=None, **_):
+    def _method(self, method, request_serializer=bytes, response_deserializer=bytes, **_):
         return partial(Call, self, method, request_serializer, response_deserializer)
 
     unary_unary = unary_stream = stream_unary = stream_stream = partialmethod(_method)

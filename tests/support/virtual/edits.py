@@ -56,9 +56,15 @@ class Operator:
         if not is_served:
             return
         call = await self._ask("ada", name)
-        may_ask_a_sidecar = self._world.cluster.sidecars and not self._world.is_calm(call.began_at)  # gossip takes no part in a write
-        self._world.check(call.error != UNKNOWN_MODEL or may_ask_a_sidecar, "a confirmed change is in effect", f"{name}: {call}")
-        self._world.check_served(call)
+        self._world.check(
+            call.error != UNKNOWN_MODEL or self._may_ask_a_sidecar(call), "a confirmed change is in effect", f"{name}: {call}"
+        )
+        if call.error != UNKNOWN_MODEL:
+            self._world.check_served(call)
+
+    def _may_ask_a_sidecar(self, call):
+        """A gateway does that for a while after it has found the coordinator slow, and no write waits for gossip."""
+        return self._world.cluster.sidecars and (asyncio.get_running_loop().roughness or not self._world.is_calm(call.began_at))
 
     async def _use_a_model(self, name):
         world, admin = self._world, self._admin
@@ -69,7 +75,7 @@ class Operator:
         await self._try_to_break(name, written)
         if not await admin.delete(MODEL, name):
             call = await self._ask("ada", name)
-            world.check(call.error, "a confirmed change is in effect", f"{name} is removed: {call}")
+            world.check(call.error or self._may_ask_a_sidecar(call), "a confirmed change is in effect", f"{name} is removed: {call}")
 
     async def _try_to_break(self, name, written):
         """A change that no worker could serve is refused, also if the workers lag."""

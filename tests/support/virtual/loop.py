@@ -11,6 +11,7 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 STEP_S = 1e-6  # for each pass, or code that sleeps until a deadline would never get past a rounding error
+BUGS = (AssertionError, AttributeError, LookupError, NameError, TypeError)
 clock = SimpleNamespace(now=1000.0)
 current = contextvars.ContextVar("process", default=None)
 
@@ -90,8 +91,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def create_task(self, coro, *, name=None, context=None):
         task = Task(coro, loop=self, name=name, context=context)
         self.tasks[task] = current.get() if context is None else context.get(current)
-        task.add_done_callback(self.tasks.pop, context=contextvars.Context())
+        task.add_done_callback(self._end_task, context=contextvars.Context())
         return task
+
+    def _end_task(self, task):
+        if not task.cancelled() and isinstance(error := task.exception(), BUGS):  # nobody may ever look at its result
+            self.call_exception_handler({"message": f"a task of {self.tasks[task].name} has failed", "exception": error})
+        del self.tasks[task]
 
     def run_in_executor(self, _, function, *arguments):
         future = self.create_future()

@@ -57,7 +57,7 @@ class ConfigEditor:
         Without `force`, a model that workers serve keeps its entry if none of them would serve the new one. `is_pending` marks a model
         whose pull has not finished, and None keeps that mark as it is.
         """
-        await self._config.refresh()
+        await self._refresh(entry.kind)
         entry = self._config.rules().normalized(entry)
         if overrides_model(entry):
             return await self._put_override(entry, force=force)
@@ -65,6 +65,11 @@ class ConfigEditor:
         if current is not None and overrides_model(current) and not entry.revision:  # settings may outlive their model
             entry = replace(entry, revision=current.revision)
         return await self._put(entry, force=force, is_pending=is_pending)
+
+    async def _refresh(self, kind: str) -> None:
+        await self._config.refresh()
+        if kind in (MODEL, GROUP):
+            await self._config.subscribers.wait_for_workers()
 
     def _readable_model(self, name: str) -> ConfigEntry | None:
         stored = self._config.stored
@@ -195,7 +200,7 @@ class ConfigEditor:
 
     async def delete(self, which: EntryId, revision: int) -> list[str]:
         """Remove an entry, and return warnings. Also raises UnknownEntry."""
-        await self._config.refresh()
+        await self._refresh(which[0])
         rules, current = self._config.rules(), self._config.stored.entries.get(which)
         is_model = which[0] in (MODEL, GROUP) and which not in self._config.stored.unreadable
         await self._config.write(which, lambda stored: rules.check_delete(stored, which, revision))

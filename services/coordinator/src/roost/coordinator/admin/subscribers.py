@@ -25,7 +25,7 @@ from roost.v1.admin_pb2 import WatchConfigRequest, WatchConfigResponse, WorkerAn
 WORKER, GATEWAY = Role.WORKER.value, Role.GATEWAY.value
 REMEMBER_S: Final = 3600.0  # how long a subscriber that has disconnected is listed
 NAME_GATEWAYS_S: Final = 86_400.0  # how long a revocation names a gateway that has disconnected
-RECONNECT_S: Final = 2.0  # for the gateways to find a new leader
+RECONNECT_S: Final = 2.0  # for gateways and workers to find a new leader
 MAX_SUBSCRIBERS: Final = 50_000
 MAX_LISTED_CHANGES: Final = 5000
 MAX_DEFERRED: Final = 100
@@ -74,6 +74,7 @@ class Subscribers:
         self._serial = 0
         self._lineage = Lineage()
         self._reconnected_by = 0.0
+        self._workers_known_at = 0.0
         self._query_ids = itertools.count(1)
         self._confirmed = asyncio.Event()
 
@@ -94,6 +95,8 @@ class Subscribers:
     def recall(self, last_seen: Mapping[str, tuple[int, float]]) -> None:
         """List the gateways of earlier leaders as disconnected, given each one's revision and the Unix time at which it was seen."""
         now = time.monotonic()
+        if self._lineage.revision and not self.is_one_machine:
+            self._workers_known_at = now + RECONNECT_S
         for name, (revision, seen_at) in last_seen.items():
             if (known := self._all.get((GATEWAY, name))) is None or known.left_at is not None:
                 serial = self._serial if revision == self._lineage.revision else 0
@@ -140,6 +143,11 @@ class Subscribers:
                         await self._confirmed.wait()
                     else:
                         waiting.pop()
+
+    async def wait_for_workers(self) -> None:
+        """Wait until the workers of an earlier leader have had time to connect. No list of them is stored."""
+        if (left_s := self._workers_known_at - time.monotonic()) > 0:
+            await asyncio.sleep(left_s)
 
     def _misses_gateway(self) -> bool:
         return any(each.left_at is not None and each.hello.role == GATEWAY for each in self._all.values())
