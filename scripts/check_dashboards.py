@@ -12,7 +12,7 @@ from typing import Any, Final
 
 DASHBOARDS: Final = Path(__file__).parent.parent / "deploy/grafana/dashboards"
 PACKAGES: Final = ("@grafana/schema@13.2.3", "typescript@5.9.3")
-PANEL_TYPES: Final = {"stat": "Stat", "state-timeline": "StateTimeline", "table": "Table", "timeseries": "TimeSeries"}
+PANEL_TYPES: Final = {"stat": "Stat", "state-timeline": "StateTimeline", "table": "Table", "text": "Text", "timeseries": "TimeSeries"}
 # The schema has enums where JSON has their values. Its generic types lack the fields of Prometheus's queries and variables.
 PREAMBLE: Final = """
 import type * as grafana from "@grafana/schema";
@@ -37,7 +37,7 @@ def statements(dashboard: dict[str, Any]) -> Iterator[str]:
             continue
         module = PANEL_TYPES[panel["type"]]
         parts += [(panel, "Json<grafana.Panel>"), (panel["options"], f"Sparse<{module}.Options>")]
-        if custom := panel["fieldConfig"]["defaults"].get("custom"):
+        if custom := panel.get("fieldConfig", {}).get("defaults", {}).get("custom"):
             parts.append((custom, f"Sparse<{module}.FieldConfig>"))
     for value, kind in parts:
         yield f"({json.dumps(value, indent=1)}) satisfies {kind};"
