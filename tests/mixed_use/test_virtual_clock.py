@@ -1,4 +1,4 @@
-"""The real services on a virtual clock. `tests/support/virtual` has what a seed does, and how to read its log."""
+"""The real services on a virtual clock. `tests/support/virtual_cluster` has what a seed does, and how to read its log."""
 
 import json
 import os
@@ -15,7 +15,7 @@ SUPPORT = Path(__file__).parents[1] / "support"
 
 def play(first, last):
     paths = [str(SUPPORT), str(SUPPORT / "models"), *filter(None, [os.environ.get("PYTHONPATH")])]
-    command = [sys.executable, "-m", "virtual", str(first), str(last)]
+    command = [sys.executable, "-m", "virtual_cluster", str(first), str(last)]
     done = subprocess.run(command, env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)}, capture_output=True, text=True, check=False)
     runs = [json.loads(line) for line in done.stdout.splitlines()]
     assert len(runs) == last - first + 1, done.stderr

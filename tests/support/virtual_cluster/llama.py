@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import ClassVar
 from urllib.parse import urlsplit
 
-from virtual.loop import Process, clock, current
+from virtual_cluster.loop import Process, clock, current
 
 PREFILL_S, TOKEN_S = 0.004, 0.05  # for one token
 BATCH_TOKENS = 128  # between two reports of progress

@@ -6,8 +6,8 @@ from collections import Counter
 
 from roost.cluster.worker_state import Liveness
 from roost.v1.records_pb2 import RecordFilter
-from virtual import machine
-from virtual.llama import LlamaProcess
+from virtual_cluster import machine
+from virtual_cluster.llama import LlamaProcess
 
 LOST_RECORDS_S = 1.5  # before a kill
 

@@ -5,9 +5,9 @@ from contextlib import suppress
 from itertools import compress
 
 from roost.cluster.errors import RoostError
-from virtual.llama import LlamaProcess
-from virtual.loop import clock
-from virtual.network import Connection
+from virtual_cluster.llama import LlamaProcess
+from virtual_cluster.loop import clock
+from virtual_cluster.network import Connection
 
 
 async def _come_back(world, service, most_s):

@@ -14,7 +14,7 @@ from roost.gossip.settings import GossipSettings
 from roost.service.process.lifecycle import reloading
 from roost.worker.app import worker
 from roost.worker.settings import WorkerSettings
-from virtual.loop import Process, clock
+from virtual_cluster.loop import Process, clock
 
 COORDINATOR = "127.0.0.10"
 STOP_S = 300.0  # what has not stopped by then hangs

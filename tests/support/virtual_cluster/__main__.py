@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from virtual import machine
+from virtual_cluster import machine
 
 
 def print_log(events):
@@ -19,7 +19,7 @@ def print_log(events):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="python -m virtual")
+    parser = argparse.ArgumentParser(prog="python -m virtual_cluster")
     parser.add_argument("first", type=int)
     parser.add_argument("last", type=int, nargs="?")
     parser.add_argument("--log", action="store_true")
@@ -31,7 +31,7 @@ def main():
     machine.install()
     from tiny_gguf import write_tiny_gguf
 
-    from virtual.run import play
+    from virtual_cluster.run import play
 
     has_failed = False
     with tempfile.TemporaryDirectory() as shared:

@@ -8,7 +8,7 @@ import socket
 from collections import deque
 from types import SimpleNamespace
 
-from virtual.loop import STEP_S, VirtualLoop, clock, current
+from virtual_cluster.loop import STEP_S, VirtualLoop, clock, current
 
 END, RESET = "end", "reset"
 

@@ -10,7 +10,7 @@ import httpx
 
 from roost.client import AsyncClient
 from roost.cluster.errors import RoostError
-from virtual.loop import clock
+from virtual_cluster.loop import clock
 
 HANG_S = 600.0
 SETTLE_S = 45.0  # after a disturbance; keepalives, reconnects and backoffs have ended by then

@@ -17,8 +17,8 @@ from types import SimpleNamespace
 import grpc
 import structlog
 
-from virtual import network
-from virtual.loop import Task, clock, current, run_unless_stopped
+from virtual_cluster import network
+from virtual_cluster.loop import Task, clock, current, run_unless_stopped
 
 WALL_OFFSET_S = 1_900_000_000.0  # in 2030, so that every file's real date is long past
 SERVICES = ("coordinator", "gateway", "gossip", "worker")
@@ -54,8 +54,8 @@ def _replace_randomness():
 def _replace_io(apps):
     from roost.service.rpc.first_bytes import ConnectionSorter
     from roost.worker.engines.process.child_process import ChildProcess
-    from virtual.channels import Channel
-    from virtual.llama import LlamaProcess
+    from virtual_cluster.channels import Channel
+    from virtual_cluster.llama import LlamaProcess
 
     @contextmanager
     def serve_no_metrics(*_, **__):

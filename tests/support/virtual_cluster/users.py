@@ -2,8 +2,8 @@
 
 import math
 
-from virtual.llama import answer_to
-from virtual.loop import clock
+from virtual_cluster.llama import answer_to
+from virtual_cluster.loop import clock
 
 INSTRUCTIONS = {"role": "system", "content": "Be brief. " * 200}  # the same for all tenants
 

@@ -5,12 +5,12 @@ import hashlib
 import random
 
 from roost.client import RoostClient
-from virtual import audit, faults, machine, users
-from virtual.cluster import Cluster
-from virtual.edits import Operator
-from virtual.loop import Process, clock
-from virtual.network import NetworkLoop
-from virtual.world import SETTLE_S, World
+from virtual_cluster import audit, faults, machine, users
+from virtual_cluster.cluster import Cluster
+from virtual_cluster.edits import Operator
+from virtual_cluster.loop import Process, clock
+from virtual_cluster.network import NetworkLoop
+from virtual_cluster.world import SETTLE_S, World
 
 SHORT_S, LONG_S = 120.0, 7200.0
 LONG_EVERY = 100  # seeds; services tick while they are idle, so an hour costs 20 times as much as a short run

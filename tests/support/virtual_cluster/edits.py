@@ -6,8 +6,8 @@ from contextlib import suppress
 
 from roost.cluster.config_entries import KEY, MODEL
 from roost.cluster.errors import ChangeRefused, InvalidField, RoostError
-from virtual.loop import clock
-from virtual.users import INSTRUCTIONS, chat_body
+from virtual_cluster.loop import clock
+from virtual_cluster.users import INSTRUCTIONS, chat_body
 
 HELLO = [{"role": "user", "content": "Hello"}]
 UNKNOWN_MODEL, UNKNOWN_KEY = "model_not_found", "invalid_api_key"
