@@ -24,6 +24,7 @@ from roost.service.auth.roles import Role
 from roost.service.auth.tenants import Tenants
 from roost.service.auth.tokens import line_for, new_token
 from roost.service.tls import TlsFiles
+from roost.v1.gateway_hub_pb2 import PeerQuery
 
 STORED = StoredResponse(b"body", b"conversation", {"i": b"item"})
 
@@ -162,6 +163,37 @@ def test_a_response_stays_while_a_chat_builds_on_it(part, name, stays):
     assert not store.find("", BODY, ["unused"])
     minute = 181
     assert not store.find("", part, [name])
+
+
+async def test_a_response_that_is_deleted_during_its_hand_over_does_not_come_back():
+    async with hub() as running, linked(Peer(running.port), Peer(running.port)) as (leaving, heir):
+        leaving.responses.local.put("", "r", STORED)
+        await heir.responses.answer("", PeerQuery(delete="r"))  # the holder has yet to get the same call
+        await leaving.responses.hand_over()
+        assert not heir.responses.local.find("", BODY, ["r"])
+
+
+async def test_a_hand_over_outlasts_a_restart_of_the_hub(monkeypatch):
+    monkeypatch.setattr(links, "REJOIN_S", HANG_TIMEOUT_S)
+    async with AsyncExitStack() as hubs:
+        port = (await hubs.enter_async_context(hub())).port
+        async with linked(Peer(port), Peer(port)) as (leaving, heir):
+            adopt, is_adopting = heir.responses._adopt, asyncio.Event()
+
+            async def adopt_late(*arguments):
+                if not is_adopting.is_set():
+                    is_adopting.set()
+                    await asyncio.Event().wait()
+                return await adopt(*arguments)
+
+            monkeypatch.setattr(heir.responses, "_adopt", adopt_late)
+            leaving.responses.local.put("", "r", STORED)
+            handing_over = asyncio.create_task(leaving.responses.hand_over())
+            await is_adopting.wait()
+            await hubs.aclose()
+            await hubs.enter_async_context(hub(port))
+            await handing_over
+            assert heir.responses.local.find("", BODY, ["r"])
 
 
 async def test_a_rate_holds_for_all_gateways():

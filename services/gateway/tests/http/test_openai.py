@@ -22,6 +22,7 @@ from roost.cluster.errors import InvalidField, NoCapacity
 from roost.gateway.app import RunningGateway
 from roost.gateway.backend import _ForwardedReply
 from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.http.keepalive import may_be_overlong
 from roost.gateway.http.server import MAX_HEAD_BYTES
 from roost.relay.messages import MAX_BODY_BYTES
 from roost.relay.routes import CHAT
@@ -322,12 +323,19 @@ async def test_a_long_gap_between_tokens_is_filled_with_keepalives_for_proxies(
 
 
 @pytest.mark.parametrize(
-    ("text", "first"), [("a" * 100, 3), ("a" * 4000, 50), ("data:image/png;base64," + "a" * 4000, 3)], ids=["short", "long", "picture"]
+    ("text", "is_overlong"),
+    [("a" * 3000, False), ("a" * 4000, True), ("\u044f" * 3000, False), ("data:image/png;base64," + "a" * 4000, False)],
+    ids=["short", "long", "escaped", "picture"],
 )
-def test_a_prompt_that_looks_overlong_keeps_its_status_open_for_as_long_as_proxies_wait(text, first):
-    summary = summarize_json(CHAT, json.dumps({"model": "m", "stream": True, "messages": [{"role": "user", "content": text}]}).encode())
-    reply = _ForwardedReply(CHAT, summary, float, {"m": 1000}.get)
-    assert next(second for second in range(1, 60) if reply.accept(Progress(Phase.QUEUED))) == first
+def test_a_prompt_looks_overlong_by_its_characters(text, is_overlong):
+    assert may_be_overlong(json.dumps({"prompt": text}).encode(), 1000) == is_overlong
+
+
+def test_an_overlong_prompt_keeps_its_status_open_until_its_server_has_had_time_to_reject_it():
+    summary = summarize_json(CHAT, json.dumps({"model": "m", "stream": True, "messages": []}).encode())
+    reply = _ForwardedReply(CHAT, summary, float, lambda: True)
+    phases = [*[Phase.QUEUED] * 5, *[Phase.LOADING] * 5, *[Phase.PREFILL] * 3]
+    assert [bool(reply.accept(Progress(phase))) for phase in phases] == [False] * 12 + [True]
 
 
 async def test_a_stream_survives_the_death_of_its_worker(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:

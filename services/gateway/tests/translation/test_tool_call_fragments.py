@@ -81,6 +81,13 @@ def test_anthropics_later_calls_stream_as_they_are_written():
         assert (last["index"], last["delta"]["partial_json"]) == (index, piece)
 
 
+def test_a_call_without_arguments_does_not_hold_back_the_next():
+    writer = MessageWriter("m", "request", ())
+    calls = [fragment("f", "", index=0, id="1"), fragment("g", '{"a"', index=1, id="2")]
+    sent = writer.feed(write_event({"choices": [{"delta": {"tool_calls": calls}}]}))
+    assert [event["delta"]["partial_json"] for _, event in split_events(sent) if "delta" in event] == ["{}", '{"a"']
+
+
 def test_a_custom_tools_call_keeps_its_form():
     response = JoinedResponse(is_chat=True)
     for call in ({"id": "1", "type": "custom", "custom": {"name": "sh", "input": "l"}}, {"custom": {"input": "s"}}):

@@ -9,7 +9,7 @@ from typing import Final
 
 import grpc
 
-from roost.client import Completed, Progress, Scheduled
+from roost.client import Completed, Phase, Progress, Scheduled
 from roost.client.forwarding import Forward
 from roost.client.requests import GenerateOptions
 from roost.cluster.errors import InvalidField, RoostError
@@ -26,8 +26,9 @@ from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_r
 from roost.gateway.http.keepalive import (
     CATCHING_UP,
     HEARTBEAT_S,
+    MIN_OVERLONG_BYTES,
+    OVERLONG_QUIET_S,
     QUIET_HEARTBEATS,
-    QUIET_HEARTBEATS_IF_OVERLONG,
     keepalive_comment,
     may_be_overlong,
     stream_headers,
@@ -115,7 +116,7 @@ class Backend:
             yield await joined(route, lambda: self.send(call, route, streamed, path, is_joined=True))
             return
         should_forward = await self._should_forward(route, summary)
-        reply = _ForwardedReply(route, summary, time.monotonic, self.models.context_tokens)
+        reply = _ForwardedReply(route, summary, time.monotonic, lambda: not is_background and self._may_stay_quiet(call, summary))
         if should_forward:
             try:
                 while True:  # inlined, because another generator would add cost per token
@@ -150,6 +151,13 @@ class Backend:
             async for item in items:
                 if not (reply.has_started and type(item) is StreamStart):  # keep-alive comments may have started the stream
                     yield item
+
+    def _may_stay_quiet(self, call: HttpCall, summary: RequestSummary) -> bool:
+        """Return whether a waiting request looks overlong, and can do without keep-alives for now."""
+        is_early = time.monotonic() < call.received_at + OVERLONG_QUIET_S
+        return (
+            is_early and len(summary.body) > MIN_OVERLONG_BYTES and may_be_overlong(summary.body, self.models.context_tokens(summary.model))
+        )
 
     async def _streams_whole_text(self, model: str) -> bool:
         """Return whether the model's streams can be continued, and hold back no text for a stop string of its settings."""
@@ -207,9 +215,9 @@ def _session_of(call: HttpCall) -> str:
 class _ForwardedReply:
     """Turns the events of a forwarded request into its HTTP reply, across failovers. No IO."""
 
-    def __init__(self, route: Route, summary: RequestSummary, clock: Callable[[], float], context_of: Callable[[str], int]) -> None:
+    def __init__(self, route: Route, summary: RequestSummary, clock: Callable[[], float], may_stay_quiet: Callable[[], bool]) -> None:
         self._clock = clock
-        self._context_of = context_of
+        self._may_stay_quiet = may_stay_quiet
         self.failover = StreamFailover(route.stream, can_continue=summary.can_continue)
         self.has_started = False
         self._summary = summary
@@ -248,9 +256,9 @@ class _ForwardedReply:
     def _while_waiting(self, progress: Progress) -> bytes:
         """Return a keep-alive comment, unless it would take the status from an error that the model's server will probably give."""
         self._heartbeats += 1
-        is_early = not self.has_started and QUIET_HEARTBEATS <= self._heartbeats < QUIET_HEARTBEATS_IF_OVERLONG
-        if is_early and may_be_overlong(self._summary.body, self._context_of(self._summary.model)):
-            return b""
+        is_unsent = progress.phase in (Phase.QUEUED, Phase.LOADING) and not self.has_started
+        if is_unsent and self._may_stay_quiet():
+            self._heartbeats = 0
         return keepalive_comment(progress, self._summary.model, self._heartbeats)
 
     def _while_catching_up(self) -> bytes:

@@ -210,12 +210,21 @@ class KnownModels:
         self.variants = {name: model.base for name, model in self._catalogued.items() if model.is_variant}
         self.aliases.clear()
         self.aliases.update({alias: name for alias, name in names_by_alias(unserved.values()).items() if alias not in catalogued})
+        self.aliases.update(self._aliases_of_newer_entries(own))
         self.aliases.update(names_by_alias(self._catalogued.values()))
         self.indirect.clear()
         routed_otherwise = [name for name, model in self._catalogued.items() if model.base or model.group is not None]
         self.indirect.update(dict.fromkeys([*self.aliases, *self.shadowed, *routed_otherwise]))
         self._unlisted = {name: model for name, model in unlisted.items() if name not in self._catalogued and name not in self.aliases}
         self._union = None
+
+    def _aliases_of_newer_entries(self, own: Container[str]) -> dict[str, str]:
+        """Return the aliases that any worker gives a model, so that one which lags behind a change does not hide them."""
+        if len(self._shared) < 2:
+            return {}
+        entries = [model for shared in self._shared.values() for model in shared.source if model.aliases and model.name not in own]
+        listed = names_by_alias(model for model in entries if model.name in self._catalogued)
+        return {alias: name for alias, name in listed.items() if alias not in self._catalogued}
 
     def _with_reports(self, model: CatalogueModel, *, keeps_context: bool) -> CatalogueModel:
         """Add what only workers know. The context length is the longest that any reports, since a request goes where it fits."""

@@ -236,18 +236,13 @@ class ClusterConfig:
         return [f"Requests for {', '.join(truncate_names(sorted(names)))} may fail until the workers have reported the change."]
 
     def _awaits_first_report(self, model: str, names: Collection[str]) -> bool:
-        """Return whether workers have accepted a stored model, and none reports it, or one reports it without one of the names."""
+        """Return whether workers have accepted a stored model, and the scheduler knows one of the names on none of them."""
         entry = self.stored.entries.get((MODEL, model))
         if entry is None or (MODEL, model) in self.stored.unreadable or overrides_model(entry):
             return False
         accepting = self.subscribers.with_verdicts(entry, self.subscribers.connected(WORKER)).workers
         live = [each for each in accepting if each in self._view.entries and self._view.entry(each).liveness is Liveness.LIVE]
-        offering = [each for each in live if self.is_offered(model, each)]
-        return bool(live and names) and not (offering and all(self._reports_name(each, name) for each in offering for name in names))
-
-    def _reports_name(self, worker: str, name: str) -> bool:
-        model = self._view.model_on(self._view.entry(worker), self._view.resolve_alias(name))
-        return model is not None and name in (model.name, *model.aliases)
+        return bool(live) and not all(any(self.is_offered(self._view.resolve_alias(name), each) for each in live) for name in names)
 
     def _is_reported(self, worker: ConfigSubscriber, name: str, *, is_wanted: bool) -> bool:
         try:

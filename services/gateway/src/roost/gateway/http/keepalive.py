@@ -11,7 +11,8 @@ from roost.gateway.http.call import RawHeaders
 
 # A comment starts the stream with status 200, so the first heartbeats (1 per second) are skipped: a rejection keeps its own status.
 QUIET_HEARTBEATS: Final = 3
-QUIET_HEARTBEATS_IF_OVERLONG: Final = 50  # proxies usually wait 60 s
+OVERLONG_QUIET_S: Final = 50.0  # proxies usually wait 60 s
+MIN_OVERLONG_BYTES: Final = 4096
 TOKEN_BYTES: Final = 3.5  # as in source code; prose has more
 HEARTBEAT_S: Final = 1.0
 CATCHING_UP: Final = b": running the request again after a failover\n\n"
@@ -22,7 +23,8 @@ _PHASES: Final = {Phase.LOADING: "loading", Phase.QUEUED: "waiting for", Phase.P
 
 def may_be_overlong(body: bytes, context_tokens: int) -> bool:
     """Return whether a request's text probably exceeds a context. Only the model's server can tell, and agents compact at its status."""
-    return 0 < context_tokens * TOKEN_BYTES < len(body) and b";base64," not in body and b'"base64"' not in body
+    characters = len(body) - 5 * body.count(b"\\u")  # JSON may spend 6 bytes on one
+    return 0 < context_tokens * TOKEN_BYTES < characters and b";base64," not in body and b'"base64"' not in body
 
 
 def keepalive_comment(progress: Progress, model: str, heartbeats: int) -> bytes:

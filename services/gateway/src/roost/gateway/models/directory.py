@@ -143,7 +143,11 @@ class ModelDirectory:
     def context_tokens(self, name: str) -> int:
         """Return the longest context of the models that may serve this name, or 0 if one is unknown."""
         contexts = [self._models[member].context_tokens if member in self._models else 0 for member in self.models_of(name)]
-        return max(contexts) if contexts and all(contexts) else 0
+        if contexts and all(contexts):
+            return max(contexts)
+        if self._refreshing is None and self._clock() >= self._listed_at + UNKNOWN_NAME_S:  # a worker learns a server's at its first use
+            self._start_refresh()
+        return 0
 
     def resolve_alias(self, name: str) -> str:
         """Return the model's name for an alias, and any other name unchanged."""

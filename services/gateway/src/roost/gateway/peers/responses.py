@@ -10,6 +10,7 @@ A response has one holder, so a deletion is final. A gateway that stops hands it
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
@@ -25,6 +26,7 @@ IDS_PER_CALL: Final = 128
 BLOCKS_PER_CALL: Final = 64  # 512 KiB
 MAX_TRANSFERS: Final = 16  # at once, so that their blocks fit a hub's outbox
 MAX_MANIFEST_BYTES: Final = 1 << 20  # a hub takes messages of 2 MiB
+MAX_RECENT_DELETIONS: Final = 256
 HAND_OVER_S: Final = 30.0
 RETRY_S: Final = 1.0
 
@@ -49,6 +51,7 @@ class SharedResponses:
         self._patience_s = patience_s
         self._transfers = asyncio.Semaphore(MAX_TRANSFERS)
         self._is_handing_over = False
+        self._deleted: deque[tuple[str, str]] = deque(maxlen=MAX_RECENT_DELETIONS)
 
     async def read(self, tenant: str, part: str, ids: Sequence[str], reserve: Reserve) -> dict[str, bytes]:
         """Return the BODY, CONVERSATION or ITEM for each id. Ids after an unknown one may be left out too."""
@@ -71,7 +74,7 @@ class SharedResponses:
         locations = await self._locate(tenant, BODY, [response_id])
         if not locations:
             return False
-        was_here = self.local.delete(tenant, response_id)
+        was_here = self._delete_here(tenant, response_id)
         query = PeerQuery(tenant=tenant, delete=response_id)
         # During a hand-over, two gateways hold the response.
         replies = await asyncio.gather(*(self._links.call(peer, query) for peer in self._links.peers))
@@ -81,6 +84,10 @@ class SharedResponses:
             raise HolderUnreachable
         return False
 
+    def _delete_here(self, tenant: str, response_id: str) -> bool:
+        self._deleted.append((tenant, response_id))  # a gateway that is stopping may be about to pass it here
+        return self.local.delete(tenant, response_id)
+
     async def answer(self, peer: str, query: PeerQuery) -> PeerReply:
         """Answer another gateway's call."""
         match query.WhichOneof("kind"):
@@ -89,7 +96,7 @@ class SharedResponses:
             case "read":
                 return PeerReply(blocks=self.local.blocks(query.tenant, query.read).values())
             case "delete":
-                return PeerReply(is_done=self.local.delete(query.tenant, query.delete))
+                return PeerReply(is_done=self._delete_here(query.tenant, query.delete))
             case "adopt":
                 return PeerReply(is_done=await self._adopt(peer, query.tenant, query.adopt))
         return PeerReply()
@@ -102,29 +109,36 @@ class SharedResponses:
         await self._links.announce_leaving()
 
     async def _offer_all(self) -> None:
-        if not await self._links.rejoined():
-            get_logger().warning("stored_responses_lost", why="no coordinator or sidecar links this gateway to the others")
         responses = self.local.newest_first()
-        heirs = self._links.peers
+        refusing: set[str] = set()
         try:
             async with asyncio.timeout(HAND_OVER_S), asyncio.TaskGroup() as tasks:
-                for _ in range(MAX_TRANSFERS):
-                    tasks.create_task(self._offer(responses, heirs))
+                offers = [tasks.create_task(self._offer(responses, refusing)) for _ in range(MAX_TRANSFERS)]
         except TimeoutError:
             get_logger().warning("stored_responses_lost", why=f"the hand-over took more than {HAND_OVER_S:g} s")
+            return
+        if not all(each.result() for each in offers):
+            get_logger().warning("stored_responses_lost", why="no coordinator or sidecar links this gateway to the others")
 
-    async def _offer(self, responses: Iterator[tuple[str, ResponseDigests]], heirs: set[str]) -> None:
+    async def _offer(self, responses: Iterator[tuple[str, ResponseDigests]], refusing: set[str]) -> bool:
+        """Offer each response until a gateway takes it. Return False if the links to the others are lost."""
         for tenant, response in responses:
             manifest = StoredManifest(id=response.response_id, body=response.body, conversation=response.conversation, items=response.items)
             manifest.expires_in_s = response.expires_at - self.local.clock()
-            while heirs and manifest.ByteSize() <= MAX_MANIFEST_BYTES:
+            while manifest.ByteSize() <= MAX_MANIFEST_BYTES:
+                if not await self._links.rejoined():
+                    return False
+                if not (heirs := self._links.peers - refusing):
+                    return True
                 first_block = int.from_bytes(response.conversation[:DIGEST_BYTES])  # a conversation's turns stay together
                 heir = sorted(heirs)[first_block % len(heirs)]
                 reply = await self._links.call(heir, PeerQuery(tenant=tenant, adopt=manifest))
                 is_deleted = not self.local.find(tenant, BODY, [response.response_id])
                 if is_deleted or (reply is not None and reply.is_done):
                     break
-                heirs.discard(heir)
+                if heir in self._links.peers:  # or it may take the response once it is linked again
+                    refusing.add(heir)
+        return True
 
     async def _adopt(self, peer: str, tenant: str, manifest: StoredManifest) -> bool:
         if self.local.find(tenant, BODY, [manifest.id]):  # a peer never replaces a response
@@ -133,6 +147,8 @@ class SharedResponses:
         response = ResponseDigests(manifest.id, manifest.body, manifest.conversation, dict(manifest.items), expires_at)
         with suppress(HolderUnreachable):
             blocks = await self._blocks(peer, tenant, response.digests)
+            if (tenant, manifest.id) in self._deleted:
+                return True
             if not self._is_handing_over:
                 self.local.add(tenant, response, blocks)
                 return True

@@ -31,6 +31,7 @@ class MessageWriter:
         self._index = -1
         self._open_type = ""
         self._opened_calls = 0
+        self._empty_calls: list[JoinedCall] = []  # sent without arguments
         self._sent_fragments = 0  # of the last of those
         self._buffered: dict[str, list[str]] = {"thinking": [], "text": []}
 
@@ -57,6 +58,8 @@ class MessageWriter:
         if not self._output.finish_reason:
             raise BadServerOutput("ended its stream without a finish reason")
         for call, arguments in self._output.complete_calls():
+            if arguments and call in self._empty_calls:
+                raise BadServerOutput("sent a tool call's arguments only after those of a later call")
             if call.index >= self._opened_calls:
                 self._open(_tool_block(call, {}))
                 self._delta({"type": "input_json_delta", "partial_json": json.dumps(arguments)})
@@ -85,19 +88,26 @@ class MessageWriter:
                 self._buffered[kind].append(text)
         self._write_arguments()
         while self._can_open_call():
-            self._open(_tool_block(self._output.calls[self._opened_calls], {}))
+            call = self._output.calls[self._opened_calls]
+            self._open(_tool_block(call, {}))
             self._opened_calls += 1
             self._sent_fragments = 0
-            self._write_arguments()
+            if call.has_arguments:  # the SDK cannot parse white space alone
+                self._write_arguments()
+            else:  # a later one has begun its own
+                self._empty_calls.append(call)
+                self._delta({"type": "input_json_delta", "partial_json": "{}"})
 
     def _can_open_call(self) -> bool:
         calls, opened = self._output.calls, self._opened_calls
-        if len(calls) == opened or not (calls[opened].name and calls[opened].has_arguments):  # the SDK cannot parse white space alone
+        if len(calls) == opened or not calls[opened].name or not any(each.has_arguments for each in calls[opened:]):
             return False
-        return not opened or calls[opened - 1].is_complete
+        return not opened or calls[opened - 1] in self._empty_calls or calls[opened - 1].is_complete
 
     def _write_arguments(self) -> None:
-        fragments = self._output.calls[self._opened_calls - 1].fragments if self._opened_calls else []
+        if not self._opened_calls or (call := self._output.calls[self._opened_calls - 1]) in self._empty_calls:
+            return
+        fragments = call.fragments
         if fragment := "".join(fragments[self._sent_fragments :]):
             self._sent_fragments = len(fragments)
             self._delta({"type": "input_json_delta", "partial_json": fragment})

@@ -218,7 +218,9 @@ class RequestAttempts:
         elif shortage.is_for_tool_calls and response is not None:
             response.may_evict = True
             max_restart_s = self._core.expected.hold_s(job.replica) - shortage.lost_s
-            run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, max_restart_s, now, pauses_others=True)
+            run.is_queued = self._resizer.grow_if_quick(
+                job, shortage.own_tokens, max_restart_s, now, pauses_others=True, wanted_tokens=shortage.wanted_tokens
+            )
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
             run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, shortage.max_restart_s, now)

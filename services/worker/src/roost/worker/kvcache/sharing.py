@@ -32,7 +32,10 @@ def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | N
     cells = sum(min(limit, each.cells_for(min(each.max_tokens or LONG_TOKENS, LONG_TOKENS))) for each in claims)
     if len(claims) == 1 or table.fits(cells):
         return None
-    return Shortage(cells, is_for_tool_calls=True, lost_s=sum(_lost_prefill_s(table, each) for each in running))
+    agents = min(table.layout.count, 2 * len(claims))  # those that start during these calls could not restart the server
+    wanted_cells = max(cells, cells * agents // len(claims))
+    lost_s = sum(_lost_prefill_s(table, each) for each in running)
+    return Shortage(cells, wanted_tokens=wanted_cells, is_for_tool_calls=True, lost_s=lost_s)
 
 
 def _lost_prefill_s(table: SlotTable, allocation: CacheAllocation) -> float:

@@ -113,18 +113,21 @@ class ModelResizer:
         """Put a job back in the queue that was granted just before its model was told to restart."""
         self._dispatcher.requeue(job, now)
 
-    def grow_if_quick(self, job: Job, tokens: int, max_restart_s: float, now: float, *, pauses_others: bool = False) -> bool:
+    def grow_if_quick(
+        self, job: Job, tokens: int, max_restart_s: float, now: float, *, pauses_others: bool = False, wanted_tokens: int = 0
+    ) -> bool:
         """Get a cache of `tokens` for a job that could also run without it, if a restart takes at most `max_restart_s`.
 
-        Return whether the job is back in the queue. It takes only free memory. Unless `pauses_others`, no other request may be running.
+        Return whether the job is back in the queue. It takes only free memory, and `wanted_tokens` if they fit.
+        Unless `pauses_others`, no other request may be running.
         """
         if job.is_background:
             return False
         self._sizer.demand[job.replica].record(tokens, now)
         if (job.lease.residency.running > 1 and not pauses_others) or self._restart_s(job.replica) > max_restart_s:
             return False
-        need = CacheNeed(likely=tokens)
-        return self._fits_free_memory(job.replica, need, now) and self.grow(job, need, now)
+        needs = [CacheNeed(likely=each) for each in (wanted_tokens, tokens) if each]
+        return any(self._fits_free_memory(job.replica, need, now) and self.grow(job, need, now) for need in needs)
 
     def _fits_free_memory(self, name: str, need: CacheNeed, now: float) -> bool:
         options = self._sizer.options_of(name)
