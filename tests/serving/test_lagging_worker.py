@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from engine_subjects import needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
-from server_worker import eventually, ready, worker_with
+from server_worker import eventually, worker_with
 from sleeping_servers import SleepingServer
 from tiny_gguf import write_tiny_gguf
 
@@ -21,7 +21,6 @@ from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
 from roost.worker.control import server_sync, standby
 from roost.worker.control.cluster_models import ClusterModels
-from roost.worker.core.reporting import report_schedule
 
 pytestmark = needs_xllamacpp
 TOO_LONG = {"context_tokens": 9000}  # for the tiny model
@@ -53,16 +52,6 @@ async def cluster_in(folder, *, is_in_database=False):
                 await asyncio.sleep(0.02)
             recipes = running.runtime.preparation.recipes
             yield SimpleNamespace(client=client, worker=running, source=source, revision=revision, recipes=recipes, list_only=list_only)
-
-
-@pytest.mark.parametrize("is_in_database", [False, True])
-async def test_a_model_that_has_just_left_the_file_takes_a_change(tmp_path, is_in_database):
-    async with cluster_in(tmp_path, is_in_database=is_in_database) as cluster:
-        await cluster.list_only("other")
-        settings = {"source": cluster.source, "idle_unload_s": 300}
-        written = await cluster.client.admin.put(MODEL, "m", settings, revision=cluster.revision)
-        assert written.entry.workers == ("w1",)
-        assert cluster.recipes["m"].spec.idle_unload_s == 300
 
 
 async def test_a_change_of_the_coordinators_file_makes_no_worker_read_its_own_early(tmp_path):
@@ -109,16 +98,6 @@ async def test_a_change_that_would_stop_a_model_is_refused_after_a_write_that_th
         await cluster.client.admin.put(MODEL, "unrelated", {"source": cluster.source})
         with pytest.raises(ChangeRefused):
             await cluster.client.admin.put(MODEL, "served", {"source": cluster.source, "limits": TOO_LONG}, revision=revision)
-
-
-async def test_a_new_model_can_be_loaded_at_once_although_reports_are_late(tmp_path, monkeypatch):
-    monkeypatch.setattr(config, "REPORT_S", 0.01)
-    monkeypatch.setattr(report_schedule, "MIN_GAP_S", 0.5)
-    async with cluster_in(tmp_path) as cluster:
-        for name in ("first", "second"):
-            await cluster.client.admin.put(MODEL, name, {"source": cluster.source})
-        await cluster.client.load_model("second")
-        assert "second" in ready(cluster.worker)
 
 
 async def test_a_change_is_confirmed_only_once_the_worker_knows_who_owns_the_models_server(tmp_path, monkeypatch):

@@ -99,7 +99,7 @@ def stack(tmp_path_factory):
         threading.Thread(target=server.serve_forever, daemon=True).start()
         source = f'engine = "openai"\nsource = "http://127.0.0.1:{server.server_port}/v1#upstream"\n'
         simulated = '[models.sim]\nengine = "simulated"\nsource = "published"\nsize = "1MB"\nlimits = { context_tokens = 512 }\n'
-        (folder / "models.toml").write_text(f"[models.remote]\n{source}[models.fragile]\n{source}{simulated}")
+        (folder / "models.toml").write_text(f"[models.remote]\n{source}[models.fragile]\n{source}[models.rated]\n{source}{simulated}")
         cluster = LocalCluster(folder, folder / "models.toml")
         try:
             cluster.start_coordinator()
@@ -179,7 +179,7 @@ async def test_a_translated_request_counts_once_against_its_tenants_rate(stack, 
         gateway_for(stack[0].address, tenants=tenants, patience_s=HANG_TIMEOUT_S) as running,
         httpx.AsyncClient(timeout=HANG_TIMEOUT_S) as http,
     ):
-        url, body = f"http://127.0.0.1:{running.http_port}{MESSAGES}", {"model": "remote", "max_tokens": 9, "messages": HI}
+        url, body = f"http://127.0.0.1:{running.http_port}{MESSAGES}", {"model": "rated", "max_tokens": 9, "messages": HI}
         await http.get(f"http://127.0.0.1:{running.http_port}/v1/responses/unknown")  # waits for the link to the coordinator
         assert [(await http.post(url, json=body)).status_code for _ in range(2)] == [200, 429]
     assert [path for path, _ in server.requests] == [MESSAGES, CHAT]
@@ -429,7 +429,7 @@ async def test_ollama_embeddings_are_in_order_and_only_embed_normalizes(llama):
 
 
 async def test_ollama_lists_describes_and_loads_models(stack, llama):
-    assert {model.model for model in (await llama.list()).models} == {"remote", "fragile", "sim"}
+    assert {model.model for model in (await llama.list()).models} == {"remote", "fragile", "rated", "sim"}
     assert (await llama.show("sim:latest")).modelinfo["roost.context_length"] == 512
     assert (await llama.pull("sim")).status == "success"
     assert (await llama.generate("sim")).done_reason == "load"

@@ -122,7 +122,7 @@ def test_the_added_event_suits_the_last_one(monkeypatch, last, added):
 
 def test_a_rerun_that_takes_long_to_catch_up_keeps_the_stream_alive():
     seconds = iter(range(100))
-    reply = _ForwardedReply(CHAT, RequestSummary("m", b"", is_stream=True), lambda: next(seconds))
+    reply = _ForwardedReply(CHAT, RequestSummary("m", b"", is_stream=True), lambda: next(seconds), lambda: False)
     token = write_event({"choices": [{"index": 0, "delta": {"content": "a"}}]})
     attempt = [HttpChunk(token, 1, True, 200), *[HttpChunk(token, 1, True)] * 4]
     assert [reply.accept(chunk)[:1] for chunk in attempt * 2] == [b"d"] * 5 + [b""] * 3 + [b":"] * 2

@@ -236,6 +236,7 @@ async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path
         return has_streamed
 
     monkeypatch.setattr("roost.worker.core.memory.choice.SPARE_RAM_SHARE", 0.0)
+    monkeypatch.setattr("roost.worker.core.memory.choice.FREE_RAM_SHARE", 0.0)
     monkeypatch.setattr("roost.worker.core.memory.resizer.MIN_WAITED_S", 0.1)
     async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
         assert not await streams_beside(FILE[200])

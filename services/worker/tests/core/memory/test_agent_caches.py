@@ -26,7 +26,7 @@ def test_two_models_whose_agents_take_turns_both_stay_loaded(for_caches, is_on_g
     assert len(world.loads) == loads
 
 
-@pytest.mark.parametrize(("ram", "rest_s"), [(1_000_000, 1), (1_000_000, 16), (10_000 + 44_000, 1)])
+@pytest.mark.parametrize(("ram", "rest_s"), [(200_000, 1), (200_000, 16), (10_000 + 44_000, 1)])
 def test_a_held_call_gets_the_next_one_a_cache_that_holds_it(ram, rest_s):
     world = MemoryWorld({"m": 10_000}, ram=ram)
     request = world.send("m", 3000, output=1000 * rest_s, has_tools=True)
@@ -48,6 +48,13 @@ def test_a_model_that_a_chat_has_loaded_restarts_once_if_its_gpu_has_space_for_m
     assert (world.running("m").tokens >= 4 * TURN) is (loads == 2)
 
 
+@pytest.mark.parametrize(("ram", "has_space"), [(200_000, False), (2_000_000, True)])
+def test_only_plentiful_ram_is_taken_for_agents_that_have_not_come(ram, has_space):
+    world = MemoryWorld({"m": 35_000}, ram=ram)
+    world.ask("m", PROMPT, has_tools=True)
+    assert (world.running("m").tokens >= 4 * TURN) is has_space
+
+
 class MostlyInRam(MemoryWorld):
     def option(self, name, tokens):
         size = self.weights[name] + tokens
@@ -55,7 +62,7 @@ class MostlyInRam(MemoryWorld):
 
 
 def test_a_model_with_few_layers_on_its_gpu_takes_little_ram_for_agents_that_have_not_come():
-    world = MostlyInRam({"m": 35_000}, ram=1_000_000, card=1_000_000)
+    world = MostlyInRam({"m": 35_000}, ram=250_000, card=1_000_000)
     for _ in range(2):
         world.ask("m", PROMPT, has_tools=True)
         world.wait(30)

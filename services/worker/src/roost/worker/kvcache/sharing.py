@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Final
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.worker.conversations.matching import SlotContent
@@ -21,6 +22,8 @@ from roost.worker.kvcache.effects import CacheRequest
 from roost.worker.kvcache.slots import CacheAllocation
 from roost.worker.kvcache.table import SlotTable
 
+NEXT_TURNS: Final = 1.25  # by which the agents' conversations are expected to grow
+
 
 def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | None:
     """Return the cache in which all foreground requests that offer tools could call one at once, if it is time to ask for it."""
@@ -33,7 +36,7 @@ def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | N
     if len(claims) == 1 or table.fits(cells):
         return None
     agents = min(table.layout.count, 2 * len(claims))  # those that start during these calls could not restart the server
-    wanted_cells = max(cells, cells * agents // len(claims))
+    wanted_cells = round(NEXT_TURNS * cells * max(1.0, agents / len(claims)))
     lost_s = sum(_lost_prefill_s(table, each) for each in running)
     return Shortage(cells, wanted_tokens=wanted_cells, is_for_tool_calls=True, lost_s=lost_s)
 
