@@ -21,7 +21,7 @@ async def chat(world, key, model):
     rng = world.rng
     while await world.pause(10 * world.pace):
         messages = [INSTRUCTIONS, {"role": "user", "content": rng.randbytes(rng.randrange(1000, 3000)).hex()}]
-        last = None
+        first = last = None
         for turn in range(rng.randrange(2, 8)):
             count = rng.choice((3, 10, 60))
             call = await _take_turn(world, key, model, messages, count)
@@ -29,10 +29,10 @@ async def chat(world, key, model):
                 break
             check_answer(world, call, messages[-1]["content"], count)
             if last is not None and world.is_calm(last.began_at):
-                is_found = call.tokens[1] >= 0.9 * last.tokens[0]
+                is_found = call.tokens[1] >= 0.9 * first.tokens[0]  # a turn may go to a worker that has only an earlier one
                 world.check(is_found, "a held conversation is found", f"{call}, {call.tokens} on {call.worker} after {last.worker}")
             messages = [*messages, {"role": "assistant", "content": call.text}, {"role": "user", "content": f"And {turn}?"}]
-            last = call
+            first, last = first or call, call
             if not await world.pause(rng.choice((0.1, 2, 8 * world.pace))):
                 return
 
