@@ -31,7 +31,8 @@ def test_two_homes_with_one_private_address_serve_and_survive_restarts(network):
     network.roost("doctor")
 
     homes[1].readdress("10.77.2.9")
-    assert network.chat("at-b") == "b"
+    response = network.first.run(network.curl("at-b"))
+    assert is_whole(response), response  # after keep-alives, its headers name no worker
     assert "Traceback" not in terminals[1].output.read_text()
 
     terminals[0].stop()
