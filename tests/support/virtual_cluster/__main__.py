@@ -40,7 +40,7 @@ def main():
         for seed in range(options.first, (options.last or options.first) + 1):
             with tempfile.TemporaryDirectory() as folder:
                 if not (child := os.fork()):
-                    os.environ["HOME"] = folder
+                    os.environ["HOME"] = tempfile.tempdir = folder
                     result = play(seed, Path(folder), weights)
                     if options.log:
                         print_log(result["events"])

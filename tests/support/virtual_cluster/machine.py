@@ -7,14 +7,17 @@ import importlib
 import logging
 import os
 import random
+import shutil
 import socket
 import sys
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 from types import SimpleNamespace
 
 import grpc
+import psutil
 import structlog
 
 from virtual_cluster import network
@@ -33,6 +36,7 @@ def install():
     for module in ("roost.coordinator.database.connection", "roost.worker.engines.llama_server.engine", "roost.client.api"):
         importlib.import_module(module)
     _replace_io(apps)
+    _replace_readings()
     _replace_hashes()
     structlog.configure(processors=[_keep_line], cache_logger_on_first_use=False)
     logging.getLogger().addHandler(_KeepRecords(logging.WARNING))
@@ -83,6 +87,16 @@ def _replace_io(apps):
     grpc.aio.insecure_channel = Channel
     ChildProcess.spawn = LlamaProcess.spawn
     ConnectionSorter.protocol = lambda sorter: sorter._create_protocol()  # it would look at a real socket's first byte
+
+
+def _replace_readings():
+    """Hide what else runs on the real machine."""
+    from roost.worker.timeouts import cpu_slowdown
+
+    cpu_slowdown.__defaults__ = (Path(os.devnull),)
+    memory = psutil.virtual_memory()
+    psutil.virtual_memory = lambda: memory._replace(available=memory.total)
+    shutil.disk_usage = lambda _: SimpleNamespace(total=1 << 40, used=0, free=1 << 40)
 
 
 def _replace_hashes():
