@@ -7,6 +7,7 @@ from engine_subjects import needs_cyllama, needs_xllamacpp
 from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, needs, ok
 from installed_servers import SEARCH_PATH, eventually
 from recipe_makers import estimate_file_memory, fitted_spec
+from scripted_server import scripted_server
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
@@ -64,6 +65,14 @@ def test_prompts_are_served_up_to_the_training_length(file, tmp_path, keys):
         assert ok(roost.chat("m", letters(8300)))["usage"]["prompt_tokens"] >= 8300
         error = complete(roost, TRAINED + 10).json()["error"]
         assert (error["code"], str(TRAINED) in error["message"]) == ("context_length_exceeded", True)
+
+
+def test_a_forwarded_model_lists_its_servers_context_before_any_request(tmp_path):
+    with scripted_server(max_model_len=5000) as server:
+        down = '[models.down]\nsource = "http://127.0.0.1:1/v1#upstream"\n'
+        with example_cluster(tmp_path, f'{down}[models.m]\nsource = "http://127.0.0.1:{server.server_port}/v1#upstream"\n') as roost:
+            assert eventually(lambda: listed(roost)) == 5000
+            assert (listed(roost, "down"), server.received) == (None, [])
 
 
 def test_a_file_given_as_the_catalogue_answers_a_long_first_prompt(file, tmp_path):

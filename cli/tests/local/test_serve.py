@@ -163,6 +163,9 @@ def test_a_bad_edit_is_shown_on_the_terminal_and_changes_nothing(tmp_path):
         (tmp_path / "models.toml").write_text(SLOW_MODEL.replace("slow", "mended"))
         eventually(lambda: served.models() == {"mended"})
         served.roost("doctor")
+        assert str(tmp_path / "models.toml") in served.roost("models", "set", "mended", "min_copies=1", code=2)
+        eventually(lambda: "catalogue_reloaded" in (tmp_path / "state/serve.log").read_text())
+    assert (tmp_path / "state/serve.log").read_text().count("added=['mended']") == 1
 
 
 @pytest.mark.slow

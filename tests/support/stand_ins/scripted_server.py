@@ -25,7 +25,7 @@ class ScriptedHandler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         if self.path == "/v1/models":
-            self.reply({"data": [{"id": "upstream", "owned_by": self.server.owner}]})
+            self.reply({"data": [{"id": "upstream", "owned_by": self.server.owner, **self.server.listed}]})
         elif self.path == "/metrics":
             self.reply(b'vllm:cache_config_info{block_size="16",engine="0",num_gpu_blocks="27000"} 1.0\n')
         else:
@@ -72,9 +72,9 @@ class ScriptedServer(ThreadingHTTPServer):
 
 
 @contextmanager
-def scripted_server(owner="vllm"):
+def scripted_server(owner="vllm", **listed):
     with ScriptedServer(("127.0.0.1", 0), ScriptedHandler) as server:
-        server.owner = owner
+        server.owner, server.listed = owner, listed
         server.received, server.script = [], lambda call: call.reply({})
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:

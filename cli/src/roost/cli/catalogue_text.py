@@ -107,7 +107,9 @@ def build_entry(
     - `words`: the model server's command line. With a preset, these are extra arguments.
     """
     if not (source or preset or words):
-        raise InvalidField("source", "is missing; give --source, --preset, or a server's command after --")
+        raise InvalidField(
+            "source", "is missing; give --source, --preset, or a server's command after --. To change a model, use `roost models set`"
+        )
     given = {"preset": preset, "source": source, "args" if preset else "command": list(words)}
     entry: dict[str, object] = {key: value for key, value in given.items() if value}
     if aliases := list(aliases):

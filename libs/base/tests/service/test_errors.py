@@ -24,6 +24,7 @@ from roost.service.errors import (
     to_rpc_status,
     to_trailers,
 )
+from roost.service.process.deployment import Deployment
 
 ONE_OF_EACH: list[RoostError] = [
     errors.NotIdentified(),
@@ -188,3 +189,10 @@ def test_the_documented_table_lists_every_reason() -> None:
     table = status_table()
     assert all(f"| `{kind.reason}` | `{row.status.name}` |" in table for kind, row in STATUS.items())
     assert "| `INTERNAL` | `INTERNAL` |" in table
+
+
+@pytest.mark.parametrize("where", list(Deployment))
+def test_only_compose_advises_its_commands_for_an_unknown_model(monkeypatch: pytest.MonkeyPatch, where: Deployment) -> None:
+    monkeypatch.setattr("roost.service.errors.deployment", lambda: where)
+    relayed = from_refusal(to_refusal(UnknownModel("absent")))
+    assert to_rpc_status(relayed).message.count("docker compose") == (where is Deployment.COMPOSE)

@@ -244,6 +244,27 @@ async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path
         assert await streams_beside(FILE[-1])
 
 
+@needs_meter
+async def test_agents_whose_calls_always_overlap_get_a_larger_cache_once_one_was_held(tmp_path, meter, small_start, monkeypatch):
+    monkeypatch.setattr("roost.worker.core.memory.choice.SPARE_RAM_SHARE", 0.0)
+    monkeypatch.setattr("roost.worker.core.memory.choice.FREE_RAM_SHARE", 0.0)
+    monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
+    async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
+        core = running.runtime.core
+        meter.set_pace(0.02)
+        first = Chat(running, "x" * 1000, **AGENT)
+        await eventually(lambda: FILE[0].encode() in first.body)
+        meter.set_pace(0.5)  # the call would now outlast the test
+        core.sizer.demand["m"].record_wait(0, 1e6)
+        second = Chat(running, "y" * 1000, **AGENT)
+        await eventually(lambda: core.slots.waits.waiting)
+        await Chat(running, max_tokens=1).task
+        assert (first.task.done(), core.loads) == (False, 1)
+        meter.set_pace(0)
+        assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
+        assert core.loads == 2
+
+
 async def test_a_lone_agent_takes_little_more_ram_than_one_whole_context(tmp_path):
     async with serving(tmp_path, FORCED, trained=32_768) as running:
         await Chat(running, "x" * 20_000, **AGENT).answer()

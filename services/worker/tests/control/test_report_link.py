@@ -147,6 +147,16 @@ async def test_commands_are_executed_and_get_results(models: Path) -> None:
         await peer.until_reported(lambda report: not report.draining)
 
 
+async def test_a_load_and_an_unload_are_reported_before_their_results(models: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with listening() as (peer, port), serving(settings_for(models=models, coordinator_port=port), SteeredEngine()):
+        await peer.until_reported(lambda report: report.sequence >= 1)
+        monkeypatch.setattr("roost.worker.core.reporting.report_schedule.ReportSchedule.due_in", lambda *_: HANG_TIMEOUT_S)
+        await peer.command(load_model=coordinator_pb2.LoadModelCommand(model="a"))
+        assert list(peer.streams[-1].reports[-1].loaded_models) == ["a"]
+        await peer.command(unload_model=coordinator_pb2.UnloadModelCommand(model="a"))
+        assert not peer.streams[-1].reports[-1].loaded_models
+
+
 async def test_a_failed_command_returns_its_reason(models: Path) -> None:
     engine = SteeredEngine()
     engine.failing["b"] = "b.gguf is missing"

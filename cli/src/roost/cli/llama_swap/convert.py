@@ -16,7 +16,7 @@ from roost.cli.llama_swap.filters import FilterConversion
 from roost.cli.llama_swap.macros import PID, PORT, MacroScope, as_template
 from roost.cluster.catalogue import Catalogue, CatalogueError, parse_catalogue
 from roost.cluster.errors import InvalidField
-from roost.worker.engines.command.gpu_flags import gpu_flags_of
+from roost.cluster.models.gpu_flags import gpu_flags_of
 
 MIN_READY_TIMEOUT_S: Final = 15  # llama-swap raises a smaller healthCheckTimeout to this
 

@@ -11,7 +11,7 @@ import typer
 from roost.cli.catalogue_text import apply_settings
 from roost.cli.runner import print_json, print_stderr
 from roost.client.admin import WriteResult
-from roost.cluster.config_entries import API, FILE, MODEL, TENANT, WORKER, ConfigEntry
+from roost.cluster.config_entries import API, DEFINED_IN, FILE, MODEL, TENANT, WORKER, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.toml_entries import listed_names
@@ -28,8 +28,7 @@ def assigned(entry: ConfigEntry, assignments: Sequence[str] | None) -> dict[str,
     if entry.origin in (FILE, WORKER):
         if base := entry.details.get("variant_of"):
             raise InvalidField("name", f"{entry.name!r} is a variant of {base}; set that model's variants.{entry.name}.KEY, such as system")
-        file = "the tenants' file" if entry.kind == TENANT else "a models.toml"
-        raise InvalidField("name", f"{entry.name!r} is defined in {file}, so change it there (origin: {entry.origin})")
+        raise InvalidField("name", f"{entry.name!r} is defined in {_file_of(entry)}, so change it there; Roost reads the file again")
     if (entry.revision or entry.origin != API) and not assignments:
         raise InvalidField("settings", "are missing; give at least one KEY=VALUE")
     apply_settings(settings := entry.settings, assignments or (), removes_empty=True)
@@ -37,6 +36,14 @@ def assigned(entry: ConfigEntry, assignments: Sequence[str] | None) -> dict[str,
         aliases = listed_names(settings.get("aliases", []))
         settings["aliases"] = list(dict.fromkeys((*spellings, *map(str, aliases)))) if isinstance(aliases, list) else aliases
     return settings
+
+
+def _file_of(entry: ConfigEntry) -> str:
+    if entry.kind == TENANT:
+        return "the tenants' file"
+    if entry.origin == WORKER and entry.workers:
+        return f"the models.toml of {entry.workers[0]}"
+    return str(entry.details.get(DEFINED_IN, "a models.toml"))
 
 
 def _hub_spellings(aliases: Sequence[str]) -> list[str]:

@@ -89,7 +89,8 @@ def set_(
 ) -> None:
     """Change the settings of a model or group. Running requests finish as they began.
 
-    The settings of a model from a folder or another program's store lie over it, and KEY= resets one.
+    For a model from a folder or another program's store, your settings override the model's own, and KEY= resets one. A model in a
+    models.toml is changed by editing that file.
 
     If the model must restart, its replicas do so one at a time. If the first fails to load, all keep their previous settings, and the
     command exits with 1.

@@ -15,6 +15,7 @@ WAITING, DOWNLOADING, DRAINING, LOADING, FAILED = "waiting", "downloading", "dra
 PENDING: Final = "is_pending"  # among the details of a model whose pull has not finished
 SHARED_WITH: Final = "shared_with"  # among the details of settings over a found model: the other names that its file had then
 SERVED_FILE: Final = "served-models.toml"  # the catalogue that `roost serve` writes into its state folder
+DEFINED_IN: Final = "defined_in"  # among the details of an entry in a coordinator's file: its path
 LISTED_IN: Final = "listed_in"  # among the details of a hub model in that file: its path
 QUOTAS: Final = ("tokens_per_day", "tokens_per_month")  # among the settings of a key
 MAX_SETTINGS_CHARACTERS: Final = 100_000  # fits a long chat template

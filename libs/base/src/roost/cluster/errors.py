@@ -11,10 +11,7 @@ from typing import ClassVar, Final
 from roost.cluster.redaction import without_secrets
 from roost.cluster.size_text import format_sizes
 
-_HOW_TO_GET_A_MODEL: Final = (
-    "`roost models` lists the models, and `roost pull hf:ORG/REPO:QUANT` adds one. "
-    "Under Compose, run `docker compose exec gateway roost models`, and copy GGUF files into the folder my-models."
-)
+HOW_TO_GET_A_MODEL: Final = "`roost models` lists the models, and `roost pull hf:ORG/REPO:QUANT` adds one."
 MORE_MEMORY: Final = "Raise the worker's --memory (ROOST_WORKER_MEMORY), or use a smaller model"  # if the worker has named no remedy
 
 
@@ -104,7 +101,7 @@ class UnknownModel(RoostError):
 
     def __init__(self, name: str, nearest: Sequence[str] = (), why: str = "") -> None:
         hint = f"; did you mean {', '.join(nearest)}?" if nearest else "."
-        not_found = f"was not found{hint} {_HOW_TO_GET_A_MODEL}"
+        not_found = f"was not found{hint} {HOW_TO_GET_A_MODEL}"
         super().__init__(f"model {name!r} is not served: {why}" if why else f"model {name!r} {not_found}")
         self.name = name
         self.nearest = tuple(nearest)

@@ -15,6 +15,7 @@ from google.rpc import error_details_pb2, status_pb2
 from roost.cluster import errors
 from roost.cluster.errors import CommandFailed, InvalidField, RoostError
 from roost.cluster.overlong import is_overlong
+from roost.service.process.deployment import Deployment, deployment
 from roost.v1 import scheduler_pb2
 
 DOMAIN: Final = "roost"
@@ -23,6 +24,9 @@ PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"  # a negative value disables gRPC
 MAX_TEXT_BYTES: Final = 800  # the message appears up to 3 times in 8 KiB of trailers, once percent-encoded
 MAX_VALUE_BYTES: Final = 256
 _NAMES_SEPARATOR: Final = ", "
+_HOW_TO_GET_A_MODEL_IN_COMPOSE: Final = (
+    "`docker compose exec gateway roost models` lists the models. To add one, copy its GGUF file into the folder my-models."
+)
 
 Parse = Callable[[str], object]
 
@@ -274,7 +278,7 @@ def retry_after_s(error: RoostError) -> float:
 
 def to_rpc_status(error: RoostError) -> status_pb2.Status:
     """Build a Status with ErrorInfo, plus BadRequest for an invalid field and RetryInfo if a retry may help."""
-    status = status_pb2.Status(code=status_of(error).value[0], message=truncate_utf8(str(error), MAX_TEXT_BYTES))
+    status = status_pb2.Status(code=status_of(error).value[0], message=message_for_caller(error))
     _add_detail(status, error_details_pb2.ErrorInfo(reason=_reason(error), domain=DOMAIN, metadata=_metadata(error)))
     if isinstance(error, InvalidField):
         violation = error_details_pb2.BadRequest.FieldViolation(
@@ -286,6 +290,14 @@ def to_rpc_status(error: RoostError) -> status_pb2.Status:
         delay.FromNanoseconds(round(seconds * 1e9))
         _add_detail(status, error_details_pb2.RetryInfo(retry_delay=delay))
     return status
+
+
+def message_for_caller(error: RoostError) -> str:
+    """Return an error's message within its limit, with commands that work where this process is deployed."""
+    message = str(error)
+    if isinstance(error, errors.UnknownModel) and deployment() is Deployment.COMPOSE:
+        message = message.replace(errors.HOW_TO_GET_A_MODEL, _HOW_TO_GET_A_MODEL_IN_COMPOSE)
+    return truncate_utf8(message, MAX_TEXT_BYTES)
 
 
 def _reason(error: RoostError) -> str:
@@ -311,7 +323,7 @@ def to_refusal(error: RoostError) -> scheduler_pb2.Refusal:
     """
     return scheduler_pb2.Refusal(
         code=status_of(error).value[0],
-        message=truncate_utf8(str(error), MAX_TEXT_BYTES),
+        message=message_for_caller(error),
         reason=errors.NoWorkers.reason if isinstance(error, errors.LoadWillBeRetried) else error.reason,
         retry_after_s=retry_after_s(error),
         metadata=_metadata(error),

@@ -63,7 +63,7 @@ def rejection_for(
     causes = {
         "dead": counts[Liveness.DEAD],
         "suspect": counts[Liveness.SUSPECT] - len(unreachable),
-        f"unreachable ({unreachable[0].node_id}: {unreachable[0].reach_problem})" if unreachable else "unreachable": len(unreachable),
+        f"that no gateway can call ({unreachable[0].node_id}: {unreachable[0].reach_problem})" if unreachable else "": len(unreachable),
         "draining": len(fleet.draining()),
         "excluded": len(excluded - request.lacking_adapter),
         "with too short a context": len(short),
@@ -82,7 +82,7 @@ def rejection_for(
     if pinned and not _could_be_loaded(view, request) and (pins := _name_pins(view, fleet, unable, request.model)):
         for_operator = f"too much memory is pinned to load {request.model} ({pins}); free some with `roost unpin`"
     elif unreachable and (cut_off := _only_unreachable(view, request)):
-        for_operator = f"{cut_off.node_id} has {request.model}, but is unreachable: {cut_off.reach_problem}; {REMEDY}"
+        for_operator = f"{cut_off.node_id} has {request.model}, but no gateway can call it: {cut_off.reach_problem}; {REMEDY}"
     if for_operator and not skipped:
         return NeedsOperator(for_operator)
     if len(unable) == known and not errors:

@@ -27,8 +27,11 @@ class SchedulerCatalogue:
         on_change: Callable[[CatalogueChanged], object],
         log: Logger,
         wall: Callable[[], float] = time.time,
+        is_beside_worker: bool = False,
     ) -> None:
         """Read the file, or the built-in catalogue if `path` is None. `on_change` gets each later list; `wall` returns Unix seconds.
+
+        With `is_beside_worker`, a worker in this process reads the same file and logs its reloads.
 
         Raises CannotStart, which names the environment `variable` if the file is unreadable.
         """
@@ -36,6 +39,7 @@ class SchedulerCatalogue:
         self.file = CatalogueFile(path, variable)
         self._watchers: list[Callable[[], None]] = []
         self._log = log
+        self._is_beside_worker = is_beside_worker
         self._on_change = on_change
         self._scheduled = _with_keep_warm(self.file.catalogue)
         self._min_replicas = self._current_min_replicas()
@@ -66,7 +70,8 @@ class SchedulerCatalogue:
         try:
             await asyncio.to_thread(self.file.read_own)
         except CannotStart as error:
-            self._log.error("catalogue_not_reloaded", why=str(error))
+            log_failure = self._log.debug if self._is_beside_worker else self._log.error
+            log_failure("catalogue_not_reloaded", why=str(error))
             return
         found, changes = self.file.merge()
         self.file.apply(found)
@@ -74,7 +79,8 @@ class SchedulerCatalogue:
             watcher()
         if changes:
             self._notify()
-        self._log.info(
+        log_reload = self._log.debug if self._is_beside_worker else self._log.info
+        log_reload(
             "catalogue_reloaded",
             models=len(found),
             added=truncate_names(changes.added),

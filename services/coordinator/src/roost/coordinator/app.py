@@ -198,7 +198,9 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
     def send_to_scheduler(change: CatalogueChanged) -> None:
         shell.handle_event(change)
 
-    catalogue = SchedulerCatalogue(settings.models, "ROOST_COORDINATOR_MODELS", on_change=send_to_scheduler, log=log)
+    catalogue = SchedulerCatalogue(
+        settings.models, "ROOST_COORDINATOR_MODELS", on_change=send_to_scheduler, log=log, is_beside_worker=is_one_machine
+    )
     view = ClusterView(
         dead_after_s=settings.dead_after_s,
         max_workers=settings.max_workers,

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import Final
+
+from roost.cluster.models.gpu_flags import parallel_flags_of
 
 _PACKED: Final = re.compile(r"--?[a-z][\w.-]*\s+\S")  # a flag and its value in one word
 _DASHES: Final = ("\N{EM DASH}", "\N{EN DASH}")
@@ -19,11 +21,11 @@ _OWN_FLAGS: Final = {
     "--model": ("", "remove it, and name the weights in `source`"),
     "--model-path": ("", "remove it, and name the weights in `source`"),
 }
+_CONTEXTS: Final = ("--max-model-len", "--context-length")
 _SHARES: Final = ("--gpu-memory-utilization", "--mem-fraction-static")
 _NEED_A_VALUE: Final = (
     *_SHARES,
-    "--max-model-len",
-    "--context-length",
+    *_CONTEXTS,
     "--max-num-seqs",
     "--tensor-parallel-size",
     "--dtype",
@@ -39,8 +41,24 @@ def argument_warnings(name: str, entry: Mapping[str, object]) -> list[str]:
     args, options = entry.get("args"), entry.get("options")
     if not entry.get("preset") or "command" in entry or not isinstance(args, list):
         return []
-    problems = _problems([str(each) for each in args], options if isinstance(options, Mapping) else {}, name)
+    words = [str(each) for each in args]
+    problems = [*_problems(words, options if isinstance(options, Mapping) else {}, name), *_contradictions(words, entry)]
     return [f"args of {name}: {problem}" for problem in problems]
+
+
+def _contradictions(words: list[str], entry: Mapping[str, object]) -> Iterator[str]:
+    """Yield where the arguments state another number than the entry's own keys do."""
+    gpus, flags = entry.get("gpus"), parallel_flags_of(words)
+    is_exact = flags.has_tensor_size  # otherwise tensor parallelism gets the GPUs that are left
+    if isinstance(gpus, int) and flags.gpus and (flags.gpus > max(1, gpus) or (is_exact and flags.gpus < gpus)):
+        yield f"the parallel flags use {flags.gpus} GPUs, but `gpus` is {gpus}; remove `gpus`, and it follows the flags"
+    limits = entry.get("limits")
+    context_tokens = limits.get("context_tokens") if isinstance(limits, Mapping) else None
+    split = [part for word in words for part in word.split("=", 1)]
+    for flag, value in pairwise(split):
+        is_context = flag.replace("_", "-") in _CONTEXTS and re.fullmatch("[0-9]{1,10}", value)
+        if is_context and isinstance(context_tokens, int) and int(value) < context_tokens:
+            yield f"{flag} is {value}, but limits.context_tokens promises callers {context_tokens}; remove one of them"
 
 
 def _problems(words: list[str], options: Mapping[str, object], name: str) -> Iterator[str]:

@@ -12,7 +12,20 @@ from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, TypeVar
 
-from roost.cluster.config_entries import API, BUILT_IN, FILE, FOUND, GROUP, KEY, LISTED_IN, MODEL, SERVED_FILE, TENANT, ConfigEntry
+from roost.cluster.config_entries import (
+    API,
+    BUILT_IN,
+    DEFINED_IN,
+    FILE,
+    FOUND,
+    GROUP,
+    KEY,
+    LISTED_IN,
+    MODEL,
+    SERVED_FILE,
+    TENANT,
+    ConfigEntry,
+)
 from roost.cluster.config_entries import WORKER as FROM_WORKER
 from roost.cluster.errors import DatabaseUnavailable, NotServedHere, UnknownWorker
 from roost.cluster.lineage import Lineage
@@ -348,7 +361,7 @@ class ClusterConfig:
         self._in_file = {}
         for which, table in tables.items():
             is_movable = is_served_file and str(table.get("source")).startswith("hf:")
-            details = {LISTED_IN: str(file.path)} if is_movable else {}
+            details = {LISTED_IN if is_movable else DEFINED_IN: str(file.path)}
             self._in_file[which] = ConfigEntry(*which, json.dumps(table), json.dumps(details), origin=FILE)
         self._publish()
 

@@ -30,7 +30,7 @@ from roost.cluster.errors import (
 from roost.cluster.names import MAX_MODEL_NAME
 from roost.relay.routes import MISSING_ROUTE_STATUSES
 from roost.relay.sse import write_event
-from roost.service.errors import MAX_TEXT_BYTES, RemoteError, retry_after_s, status_of, truncate_utf8
+from roost.service.errors import MAX_TEXT_BYTES, RemoteError, message_for_caller, retry_after_s, status_of, truncate_utf8
 
 CONTEXT_EXCEEDED: Final = "context_length_exceeded"
 _INVALID: Final = "invalid_request_error"
@@ -192,7 +192,7 @@ def rpc_error_of(error: ApiError, model: str) -> RoostError:
 def api_error_of(error: RoostError) -> ApiError:
     """Return the HTTP form of a Roost error."""
     if isinstance(error, GenerationInterrupted) and error.is_timeout:
-        return ApiError(504, _SERVER, CallTimedOut.reason.lower(), truncate_utf8(str(error), MAX_TEXT_BYTES))
+        return ApiError(504, _SERVER, CallTimedOut.reason.lower(), message_for_caller(error))
     status, kind = _BY_KIND.get(type(error)) or _BY_STATUS.get(status_of(error), (500, _SERVER))
     if isinstance(error, NoWorkerTookIt) and error.retry_after_s:  # every worker was busy
         status, kind = 429, _BUSY
@@ -204,4 +204,4 @@ def api_error_of(error: RoostError) -> ApiError:
         param = "model"
     else:
         param = None
-    return ApiError(status, kind, code, truncate_utf8(str(error), MAX_TEXT_BYTES), param, retry_after_s(error))
+    return ApiError(status, kind, code, message_for_caller(error), param, retry_after_s(error))

@@ -33,6 +33,7 @@ from roost.worker.control.read_ahead import ReadAhead
 from roost.worker.control.reconciler import Reconciler
 from roost.worker.control.replacement import wait_for_rollout
 from roost.worker.control.saved_sizes import SavedSizes
+from roost.worker.control.server_contexts import ServerContexts
 from roost.worker.control.server_ownership import ServerOwnership
 from roost.worker.control.server_sync import ServerSync
 from roost.worker.control.spare_keeper import SpareKeeper
@@ -227,6 +228,7 @@ class WorkerModels:
         self.spare_keeper = SpareKeeper(driver, recipes, host, command.starter) if isinstance(command, CommandEngine) else None
 
         self._sync = ServerSync(servers, recipes, driver, runtime, on_memory=self._measured, find_peer_owner=self.ownership.find_owner)
+        self._server_contexts = ServerContexts(recipes, self._check_on_server)
         self._adoption = Adoption(settings.adopt.split(",") if settings.adopt else (), os.environ, cluster.file.adopt)
         self._check = cluster.check
         self.reconciler = Reconciler(runtime, recipes, changes, self._fetcher)
@@ -256,6 +258,7 @@ class WorkerModels:
         loops = {
             "adoption": self._adoption.run(),
             "server sync": self._sync.run(),
+            "server contexts": self._server_contexts.run(),
             "server ownership": self.ownership.run(self._links(), address),
             "fetches": self._fetcher.run(),
             "overwritten files": self.runtime.host.watch_files(),
@@ -344,6 +347,10 @@ class WorkerModels:
     def _external_engine(self, name: str) -> ExternalEngine | None:
         engine: object = self.engines.get(name)
         return engine if engine_kind(name).is_external and isinstance(engine, ExternalEngine) else None
+
+    async def _check_on_server(self, spec: ModelSpec) -> None:
+        if (engine := self._external_engine(spec.engine)) is not None:
+            await engine.check(spec)
 
     def _measured(self, spec: ModelSpec, use: MemoryUse) -> None:
         if spec.name not in self._recipes:

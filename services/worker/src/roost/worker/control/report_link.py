@@ -22,7 +22,7 @@ from roost.service.process.slices import collect_in_slices
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles, explain_connection_error
-from roost.v1 import state_pb2
+from roost.v1 import coordinator_pb2, state_pb2
 from roost.worker.control.reporter import Reporter
 from roost.worker.core.reporting.outcomes import Outcomes
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
@@ -60,6 +60,8 @@ class PeerStream(Protocol[Up, Down]):
     def accepts_deltas(self, welcome: Down) -> bool:
         """Return whether the scheduler's handshake message allows the worker to send deltas instead of full state reports."""
         ...
+
+    def command(self, message: Down) -> coordinator_pb2.Command: ...
 
     async def handle_message(self, message: Down) -> Up | None:
         """Handle a message from the scheduler, such as a command, and return the worker's reply, if any."""
@@ -311,7 +313,14 @@ class ReportLink(Generic[Up, Down]):
     async def _run_command(self, session: _Session[Up, Down], message: Down) -> None:
         reply = await self._stream.handle_message(message)
         if reply is not None:
-            await self._end_reason(session.write(reply))
+            await self._end_reason(self._reply(session, message, reply))
+
+    async def _reply(self, session: _Session[Up, Down], message: Down, reply: Up) -> None:
+        """Send a command's result. A load or unload is reported first, so that whoever gets the result finds it in the listings."""
+        changes_models = self._stream.command(message).WhichOneof("action") in ("load_model", "unload_model")
+        if changes_models and self._reporter.epoch == session.epoch and not self._closing.is_set():
+            await self._report(session)
+        await session.write(reply)
 
     async def _end_reason(self, work: Coroutine[None, None, str | None]) -> str:
         """Await `work`, which runs the stream to a scheduler, and return why the stream ended. Stream errors are returned, not raised."""

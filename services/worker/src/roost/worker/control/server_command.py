@@ -8,12 +8,12 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.model_spec import GpuSetup, ModelSpec
+from roost.cluster.models.gpu_flags import parallel_flags_of
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import format_size
 from roost.worker.engines.command.command_line import preset_of, preset_parts, revision_of
 from roost.worker.engines.command.families.parsers import REASONING_FLAG, TOOL_FLAG
-from roost.worker.engines.command.gpu_flags import parallel_flags_of
 from roost.worker.engines.server_flags import has_flag
 from roost.worker.recipes.recipe import ModelRecipe
 

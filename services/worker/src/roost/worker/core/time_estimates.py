@@ -82,8 +82,12 @@ class TimeEstimates:
 
     def hold_s(self, name: str) -> float:
         """Return how long an agent's tool calls are likely to be held in all, if the KV cache has space for only one at a time."""
+        return HELD_STEPS * self.step_s(name)
+
+    def step_s(self, name: str) -> float:
+        """Return how long one step of an agent is likely to take."""
         measured_s = self._times.timings.get(model_of(name), NEVER_MEASURED).service_time_s
-        return HELD_STEPS * max(measured_s, MEDIAN_STEP_S)
+        return max(measured_s, MEDIAN_STEP_S)
 
     def service_s(self, name: str) -> float:
         """Return the expected seconds that a request for the model holds a slot."""

@@ -26,8 +26,8 @@ NEXT_TURNS: Final = 1.25  # by which the agents' conversations are expected to g
 
 
 def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | None:
-    """Return the cache in which all foreground requests that offer tools could call one at once, if it is time to ask for it."""
-    if not (claim.offers_tools and claim.may_grow) or table.delays_restart():
+    """Return the cache in which all foreground requests that offer tools could call one at once, if this one is smaller."""
+    if not (claim.offers_tools and claim.may_grow):
         return None
     running = [each for each in table.active() if not each.request.use.is_background]
     claims = [claim, *(each.request.claim for each in running if each.request.claim.offers_tools)]
@@ -37,8 +37,8 @@ def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | N
         return None
     agents = min(table.layout.count, 2 * len(claims))  # those that start during these calls could not restart the server
     wanted_cells = round(NEXT_TURNS * cells * max(1.0, agents / len(claims)))
-    lost_s = sum(_lost_prefill_s(table, each) for each in running)
-    return Shortage(cells, wanted_tokens=wanted_cells, is_for_tool_calls=True, lost_s=lost_s)
+    lost_s = sum(_lost_prefill_s(table, each) for each in running if each.is_continuable)
+    return Shortage(cells, wanted_tokens=wanted_cells, delays_restart=table.delays_restart(), is_for_tool_calls=True, lost_s=lost_s)
 
 
 def _lost_prefill_s(table: SlotTable, allocation: CacheAllocation) -> float:

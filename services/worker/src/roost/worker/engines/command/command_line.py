@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
+from roost.cluster.models.gpu_flags import parallel_flags_of
 from roost.cluster.models.sources import hub_file, is_hub_repository
-from roost.worker.engines.command.gpu_flags import parallel_flags_of
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of, checkpoints_of, host_override
 from roost.worker.engines.server_flags import adds_priorities, has_flag
