@@ -19,8 +19,8 @@ from roost.cluster.errors import ChangeRefused
 from roost.coordinator.admin import config, editor
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
-from roost.worker.control import server_sync, standby
-from roost.worker.control.cluster_models import ClusterModels
+from roost.worker.control.catalogue.cluster_models import ClusterModels
+from roost.worker.control.servers import server_sync, standby
 
 pytestmark = needs_xllamacpp
 TOO_LONG = {"context_tokens": 9000}  # for the tiny model

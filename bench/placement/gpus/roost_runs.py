@@ -12,7 +12,7 @@ from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.sim import Reports, Simulation
 from roost.sim.workers.storage import Storage
 from roost.sim.workers.worker import SimWorkerConfig
-from roost.worker.control.card_supply import wanted_cards
+from roost.worker.control.resources.card_supply import wanted_cards
 from roost.worker.core.memory.options import ModelOptions
 from roost.worker.core.worker_core import Capacity
 from roost.worker.engines.command.families.hub_model import HubModel

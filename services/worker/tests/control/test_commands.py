@@ -16,7 +16,7 @@ from roost.scheduler.admin.codec import command_to_wire
 from roost.scheduler.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
 from roost.scheduler.admin.streams import MAX_COMMANDS
 from roost.v1 import coordinator_pb2
-from roost.worker.control.commands import CommandHandler
+from roost.worker.control.schedulers.commands import CommandHandler
 
 
 def command(number: int, action: Action) -> coordinator_pb2.Command:

@@ -18,7 +18,7 @@ from roost.service.config.follower import ConfigFollower
 from roost.v1.admin_pb2 import ConfigEntry
 from roost.worker.adapters.files import AdapterFiles
 from roost.worker.app import worker
-from roost.worker.control.entry_check import EntryCheck
+from roost.worker.control.catalogue.entry_check import EntryCheck
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.requests.generation import GenerationRequest
 

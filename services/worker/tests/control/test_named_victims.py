@@ -13,7 +13,7 @@ from roost.cluster.memory.victims import Victims
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.scheduler.admin.codec import command_to_wire
 from roost.scheduler.admin.commands import Command, LoadModel
-from roost.worker.control.commands import CommandHandler
+from roost.worker.control.schedulers.commands import CommandHandler
 from roost.worker.requests.generation import GenerationRequest
 
 

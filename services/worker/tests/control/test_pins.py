@@ -15,8 +15,8 @@ from worker_world import serving, settings_for
 from roost.scheduler.admin.codec import command_to_wire
 from roost.scheduler.admin.commands import Action, Command, LoadModel, UnloadModel, UnpinModel
 from roost.worker.app import RunningWorker
-from roost.worker.control import pins
-from roost.worker.control.commands import CommandHandler
+from roost.worker.control.restarts import pins
+from roost.worker.control.schedulers.commands import CommandHandler
 
 PIN_A, PIN_B = LoadModel("a", is_pinned=True), LoadModel("b", is_pinned=True)
 

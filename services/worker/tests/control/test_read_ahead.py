@@ -11,9 +11,10 @@ from server_worker import complete, eventually, ready, stand_in, worker_with
 
 from roost.scheduler.admin.codec import command_to_wire
 from roost.scheduler.admin.commands import Command, ReadModelAhead
-from roost.worker.control import assembly, read_ahead
-from roost.worker.control.commands import CommandHandler
-from roost.worker.control.read_ahead import read_files
+from roost.worker.control import assembly
+from roost.worker.control.resources import read_ahead
+from roost.worker.control.resources.read_ahead import read_files
+from roost.worker.control.schedulers.commands import CommandHandler
 from roost.worker.conversations.matching import Conversation, Owner
 
 SIZE = 40_000_000

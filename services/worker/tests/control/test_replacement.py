@@ -3,7 +3,7 @@ import time
 import pytest
 
 from roost.v1.messages_pb2 import MODEL_PHASE_READY, WorkerLoadReport
-from roost.worker.control import replacement
+from roost.worker.control.restarts import replacement
 
 
 @pytest.mark.parametrize(("owed", "polls"), [("a\nchat", 3), ("chat-2", 1), ("", 3)])

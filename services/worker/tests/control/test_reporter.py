@@ -10,7 +10,7 @@ from worker_world import World, generate, world
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.worker_state import GpuSource, ModelPhase
-from roost.worker.control.reporter import Clocks, Reporter
+from roost.worker.control.schedulers.reporter import Clocks, Reporter
 
 
 def reporter_of(here: World) -> Reporter:

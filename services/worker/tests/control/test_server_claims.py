@@ -2,8 +2,8 @@
 
 import pytest
 
-from roost.worker.control.server_claims import UNCONTESTED_S, UNLISTED_S, OwnerElection, PeerSurvey, WorkerClaim
-from roost.worker.control.server_identity import WorkerLocation, locate_worker, resolve_host, server_identity
+from roost.worker.control.servers.server_claims import UNCONTESTED_S, UNLISTED_S, OwnerElection, PeerSurvey, WorkerClaim
+from roost.worker.control.servers.server_identity import WorkerLocation, locate_worker, resolve_host, server_identity
 
 SERVER = "server"
 POD_A, POD_B = WorkerLocation("boot-1", "10.0.0.1"), WorkerLocation("boot-1", "10.0.0.2")

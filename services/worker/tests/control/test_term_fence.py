@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from roost.cluster.errors import StaleCoordinator
-from roost.worker.control.peers import TermFence
+from roost.worker.control.schedulers.peers import TermFence
 
 
 def test_commands_from_a_superseded_leader_are_rejected() -> None:

@@ -151,7 +151,7 @@ async def test_a_long_prompt_pushes_layers_off_the_gpu_until_it_has_faded(tmp_pa
 
 
 async def test_in_a_container_a_models_own_growth_is_not_taken_for_another_program(tmp_path, server_gpus, monkeypatch):
-    monkeypatch.setattr("roost.worker.control.memory_review.GROWTH_SAMPLES", 10**6)
+    monkeypatch.setattr("roost.worker.control.resources.memory_review.GROWTH_SAMPLES", 10**6)
     server_gpus(CARD, hides_pids=True)
     async with gpu_worker(tmp_path, server("a", tmp_path, 85)) as running:
         await complete(running, "a")

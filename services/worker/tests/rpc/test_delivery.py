@@ -14,7 +14,7 @@ from worker_world import World, world
 
 from roost.cluster.errors import HandedOver, NoCapacity, ReaderStalled, StaleAttempt
 from roost.v1 import state_pb2, worker_pb2
-from roost.worker.control.drain import finish_requests
+from roost.worker.control.restarts.drain import finish_requests
 from roost.worker.engines.interface import ResumePolicy
 from roost.worker.execution.kv_transfer import KvTransfer
 from roost.worker.requests.generation import GenerationRequest

@@ -8,7 +8,7 @@ from sleeping_servers import SleepingServer
 from unique_ports import free_port
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, NoCapacity
-from roost.worker.control import adoption, server_sync
+from roost.worker.control.servers import adoption, server_sync
 from roost.worker.hosting import model_host
 
 

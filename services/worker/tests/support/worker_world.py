@@ -17,8 +17,8 @@ from roost.service.catalogue_file import CatalogueFile
 from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.app import RunningWorker, worker
 from roost.worker.control.assembly import Surroundings, WorkerModels
-from roost.worker.control.cluster_models import ClusterEntries
-from roost.worker.control.entry_check import EntryCheck
+from roost.worker.control.catalogue.cluster_models import ClusterEntries
+from roost.worker.control.catalogue.entry_check import EntryCheck
 from roost.worker.engines.interface import Exported
 from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.discovery import FoundGpus

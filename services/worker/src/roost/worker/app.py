@@ -32,23 +32,23 @@ from roost.service.telemetry.metrics import ServiceMetrics
 from roost.service.telemetry.tracing import export_spans
 from roost.v1 import coordinator_pb2, gossip_pb2, worker_pb2, worker_pb2_grpc
 from roost.v1.records_pb2 import ModelEvent
-from roost.worker.control.advertised_address import advertised_address, follow_address
 from roost.worker.control.assembly import Surroundings, WorkerModels
-from roost.worker.control.catalogue_reload import CatalogueReload
-from roost.worker.control.cluster_models import ClusterEntries
-from roost.worker.control.commands import CommandHandler
-from roost.worker.control.dialler import Dialler
-from roost.worker.control.drain import finish_requests
-from roost.worker.control.entry_check import EntryCheck
-from roost.worker.control.former_replicas import FormerReplicas
-from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, SidecarStream, TermFence
-from roost.worker.control.pins import keep_pinned
-from roost.worker.control.ram_setup import ledger_of, warn_of_excess
-from roost.worker.control.replacement import replace_replicas
-from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
-from roost.worker.control.reporter import Clocks, Reporter
-from roost.worker.control.restoration import Restoration
-from roost.worker.control.spare_keeper import SpareKeeper
+from roost.worker.control.catalogue.catalogue_reload import CatalogueReload
+from roost.worker.control.catalogue.cluster_models import ClusterEntries
+from roost.worker.control.catalogue.entry_check import EntryCheck
+from roost.worker.control.resources.ram_setup import ledger_of, warn_of_excess
+from roost.worker.control.resources.spare_keeper import SpareKeeper
+from roost.worker.control.restarts.drain import finish_requests
+from roost.worker.control.restarts.former_replicas import FormerReplicas
+from roost.worker.control.restarts.pins import keep_pinned
+from roost.worker.control.restarts.replacement import replace_replicas
+from roost.worker.control.restarts.restoration import Restoration
+from roost.worker.control.schedulers.advertised_address import advertised_address, follow_address
+from roost.worker.control.schedulers.commands import CommandHandler
+from roost.worker.control.schedulers.dialler import Dialler
+from roost.worker.control.schedulers.peers import CoordinatorStream, SidecarAddresses, SidecarStream, TermFence
+from roost.worker.control.schedulers.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
+from roost.worker.control.schedulers.reporter import Clocks, Reporter
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
 from roost.worker.engines import boundary

@@ -19,24 +19,24 @@ from roost.service.telemetry.logs import get_logger
 from roost.v1 import state_pb2
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.adapters.manager import AdapterManager
-from roost.worker.control.adoption import Adoption
-from roost.worker.control.card_supply import CardSupply
-from roost.worker.control.catalogue_reload import CatalogueReload
-from roost.worker.control.cluster_models import ClusterEntries, ClusterModels
-from roost.worker.control.gpu_changes import GpuChanges
-from roost.worker.control.load_times import SavedLoadTimes
-from roost.worker.control.memory_review import MemoryReview
-from roost.worker.control.model_description import recipe_findings
+from roost.worker.control.catalogue.catalogue_reload import CatalogueReload
+from roost.worker.control.catalogue.cluster_models import ClusterEntries, ClusterModels
+from roost.worker.control.catalogue.gpu_changes import GpuChanges
+from roost.worker.control.catalogue.model_description import recipe_findings
+from roost.worker.control.catalogue.reconciler import Reconciler
 from roost.worker.control.model_sizes import ModelSizes
-from roost.worker.control.ram_setup import ram_setup
-from roost.worker.control.read_ahead import ReadAhead
-from roost.worker.control.reconciler import Reconciler
-from roost.worker.control.replacement import wait_for_rollout
-from roost.worker.control.saved_sizes import SavedSizes
-from roost.worker.control.server_contexts import ServerContexts
-from roost.worker.control.server_ownership import ServerOwnership
-from roost.worker.control.server_sync import ServerSync
-from roost.worker.control.spare_keeper import SpareKeeper
+from roost.worker.control.resources.card_supply import CardSupply
+from roost.worker.control.resources.load_times import SavedLoadTimes
+from roost.worker.control.resources.memory_review import MemoryReview
+from roost.worker.control.resources.ram_setup import ram_setup
+from roost.worker.control.resources.read_ahead import ReadAhead
+from roost.worker.control.resources.saved_sizes import SavedSizes
+from roost.worker.control.resources.spare_keeper import SpareKeeper
+from roost.worker.control.restarts.replacement import wait_for_rollout
+from roost.worker.control.servers.adoption import Adoption
+from roost.worker.control.servers.server_contexts import ServerContexts
+from roost.worker.control.servers.server_ownership import ServerOwnership
+from roost.worker.control.servers.server_sync import ServerSync
 from roost.worker.conversations.archive import archive_root, has_conversations
 from roost.worker.conversations.matching import Conversation
 from roost.worker.conversations.returns import ConversationUse

@@ -20,7 +20,7 @@ from roost.service.process.request_memory import RequestMemory
 from roost.service.telemetry.tracing import Spans
 from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.control.log_reader import LogReader
-from roost.worker.control.reporter import Reporter
+from roost.worker.control.schedulers.reporter import Reporter
 from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.execution.kv_transfer import KvTransfer
 from roost.worker.execution.runtime import Runtime

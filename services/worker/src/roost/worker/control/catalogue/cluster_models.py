@@ -23,13 +23,13 @@ from roost.service.config.codec import entry_from_wire
 from roost.service.config.follower import ConfigFollower, default_state_dir
 from roost.service.process.slices import collect_in_slices
 from roost.v1 import admin_pb2
-from roost.worker.control.catalogue_reload import CatalogueReload
-from roost.worker.control.entry_check import EntryCheck
-from roost.worker.control.model_description import describe
-from roost.worker.control.model_fits import ModelFits
-from roost.worker.control.reconciler import Reconciler
-from roost.worker.control.source_headers import SourceHeaders
-from roost.worker.control.standby import Standby
+from roost.worker.control.catalogue.catalogue_reload import CatalogueReload
+from roost.worker.control.catalogue.entry_check import EntryCheck
+from roost.worker.control.catalogue.model_description import describe
+from roost.worker.control.catalogue.model_fits import ModelFits
+from roost.worker.control.catalogue.reconciler import Reconciler
+from roost.worker.control.catalogue.source_headers import SourceHeaders
+from roost.worker.control.servers.standby import Standby
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.engines.managed.managed_server import endpoints_of
 from roost.worker.execution.runtime import Runtime

@@ -23,7 +23,7 @@ from roost.placement.state.failures import backoff_s
 from roost.service.catalogue_file import CatalogueFile
 from roost.service.telemetry.logs import get_logger
 from roost.v1.messages_pb2 import MODEL_PHASE_READY, WorkerLoadReport
-from roost.worker.control.former_replicas import FormerReplicas
+from roost.worker.control.restarts.former_replicas import FormerReplicas
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.execution.runtime import Runtime
 from roost.worker.tasks import task_scope

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from roost.cluster.reach import has_no_address
 from roost.service.process.addresses import is_loopback_host, is_lost, is_wildcard_address, join
 from roost.service.telemetry.logs import get_logger
-from roost.worker.control.reporter import Reporter
+from roost.worker.control.schedulers.reporter import Reporter
 from roost.worker.settings import WorkerSettings
 
 if TYPE_CHECKING:

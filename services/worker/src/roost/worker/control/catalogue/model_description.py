@@ -14,7 +14,7 @@ from roost.cluster.models.overrides import FOUND, IN_FILE, SET, settings_of
 from roost.service.catalogue_file import CatalogueFile
 from roost.service.gguf.file_types import stated_quantization
 from roost.v1 import admin_pb2
-from roost.worker.control.server_command import command_parts
+from roost.worker.control.catalogue.server_command import command_parts
 from roost.worker.engines.command.families.parsers import reasoning_args
 from roost.worker.engines.gguf.pooling import RANK
 from roost.worker.execution.runtime import Runtime

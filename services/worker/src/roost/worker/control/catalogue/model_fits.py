@@ -15,7 +15,7 @@ from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.sources import is_fetched, is_hub_repository
 from roost.service.gguf.header import BadGguf
 from roost.v1 import admin_pb2
-from roost.worker.control.source_headers import SourceHeaders
+from roost.worker.control.catalogue.source_headers import SourceHeaders
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head

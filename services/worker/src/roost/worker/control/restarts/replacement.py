@@ -17,7 +17,7 @@ from roost.service.telemetry.logs import get_logger
 from roost.v1.coordinator_pb2 import ReplaceReplicasRequest
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
 from roost.v1.messages_pb2 import WorkerLoadReport
-from roost.worker.control.restoration import ListPeers, ready_count
+from roost.worker.control.restarts.restoration import ListPeers, ready_count
 from roost.worker.execution.kv_transfer import SchedulerLink
 from roost.worker.tasks import task_scope
 

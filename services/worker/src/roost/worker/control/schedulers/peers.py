@@ -10,7 +10,7 @@ import grpc
 from roost.cluster.errors import StaleCoordinator
 from roost.service.errors import to_refusal
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, gossip_pb2, gossip_pb2_grpc, messages_pb2
-from roost.worker.control.commands import CommandHandler
+from roost.worker.control.schedulers.commands import CommandHandler
 
 CoordinatorCall = grpc.aio.StreamStreamCall[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse]
 SidecarCall = grpc.aio.StreamStreamCall[gossip_pb2.PublishRequest, gossip_pb2.PublishResponse]

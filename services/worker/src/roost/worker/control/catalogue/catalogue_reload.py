@@ -13,7 +13,7 @@ from roost.cluster.errors import ChangeRefused, ModelLoadFailed
 from roost.service.catalogue_file import CatalogueChanges, CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
-from roost.worker.control.reconciler import Reconciler
+from roost.worker.control.catalogue.reconciler import Reconciler
 from roost.worker.driver import EffectDriver
 from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.recipes.model_recipes import ModelRecipes

@@ -15,8 +15,8 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.worker_state import MAX_DURATION_S
 from roost.worker.checksums import short_digest
-from roost.worker.control.measured_files import read_measured, save_measured
 from roost.worker.control.model_sizes import FOLDER, identity_of
+from roost.worker.control.resources.measured_files import read_measured, save_measured
 from roost.worker.core.effects import Effect, StartLoad
 from roost.worker.driver import EffectDriver
 from roost.worker.recipes.model_recipes import ModelRecipes

@@ -17,9 +17,9 @@ from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc, state_pb2, worker_pb2, worker_pb2_grpc
-from roost.worker.control.report_link import ReportPeer
-from roost.worker.control.server_claims import OwnerElection, PeerSurvey, WorkerClaim
-from roost.worker.control.server_identity import WorkerLocation, is_loopback, locate_worker, resolve_host, server_identity
+from roost.worker.control.schedulers.report_link import ReportPeer
+from roost.worker.control.servers.server_claims import OwnerElection, PeerSurvey, WorkerClaim
+from roost.worker.control.servers.server_identity import WorkerLocation, is_loopback, locate_worker, resolve_host, server_identity
 from roost.worker.engines.managed.managed_server import ManagedServer, ManagedServers
 from roost.worker.execution.kv_transfer import SchedulerLink
 from roost.worker.settings import WorkerSettings

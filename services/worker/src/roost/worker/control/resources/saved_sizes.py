@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from roost.cluster.sizes import MAX_SIZE_BYTES
 from roost.worker.checksums import short_digest
-from roost.worker.control.measured_files import read_measured, save_measured
 from roost.worker.control.model_sizes import FOLDER, identity_of
+from roost.worker.control.resources.measured_files import read_measured, save_measured
 from roost.worker.core.memory.sizer import ModelSizer
 from roost.worker.recipes.model_recipes import ModelRecipes
 

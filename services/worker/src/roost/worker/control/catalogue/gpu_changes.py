@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
-from roost.worker.control.reconciler import Reconciler
+from roost.worker.control.catalogue.reconciler import Reconciler
 from roost.worker.driver import EffectDriver
 from roost.worker.gpu.health import GpuLoss
 from roost.worker.gpu.monitor import GpuMonitor

@@ -1,0 +1,1 @@
+"""Keep the worker's models in line with its file and the cluster's entries, and describe them."""

@@ -1,0 +1,1 @@
+"""Measure and review memory, GPUs and load times, and prepare the next load."""

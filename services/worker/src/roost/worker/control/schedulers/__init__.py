@@ -1,0 +1,1 @@
+"""Report to schedulers, take their commands, and stay callable."""

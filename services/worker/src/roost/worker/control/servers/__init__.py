@@ -1,0 +1,1 @@
+"""Follow the model servers that run outside the worker, such as Ollama."""
