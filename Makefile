@@ -133,7 +133,7 @@ down: ## stop the containers and keep the model volume
 	docker compose --profile load down --remove-orphans
 
 .PHONY: bench
-bench: $(STAMP) ## benchmark the scheduler, RPCs, security, tracing, the simulator and the gateway
+bench: $(STAMP) ## benchmark the scheduler, RPCs, security, tracing and the gateway
 	$(BIN)/python bench/scheduler/bench_decisions.py
 	$(BIN)/python bench/scheduler/bench_recording.py
 	$(BIN)/python bench/scheduler/bench_rpc.py
@@ -141,9 +141,7 @@ bench: $(STAMP) ## benchmark the scheduler, RPCs, security, tracing, the simulat
 	$(BIN)/python bench/scheduler/bench_fleet.py
 	$(BIN)/python bench/scheduler/bench_security.py
 	$(BIN)/python bench/gateway/bench_tracing.py
-	$(BIN)/python bench/simulator/bench_sim_speed.py
 	$(BIN)/python bench/gateway/bench_request_path.py
-	$(BIN)/python bench/worker/bench_adapters.py
 
 .PHONY: sim
 sim: $(STAMP) ## replay one gossip simulation (SEED=... TICKS=..., as printed by a failing run)

@@ -27,7 +27,7 @@ from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
 from roost.v1 import scheduler_pb2_grpc
 
-SAMPLE_INTERVAL_S: Final = 1.0  # one comparison takes a few ms of CPU time (bench/scheduler/bench_shadow_decisions.py)
+SAMPLE_INTERVAL_S: Final = 1.0  # one comparison takes a few ms of CPU time
 CALL_TIMEOUT_S: Final = 1.0
 
 
