@@ -14,7 +14,7 @@ from typer.main import get_command
 from roost.cli.app import build_app
 from roost.cli.exits import exit_codes_help
 
-EPILOG = re.compile(r"^(Examples|Start here|Exit codes):\n((?:.+\n)+)", re.MULTILINE)  # help sections that follow the options
+EPILOG = re.compile(r"^(Examples|Exit codes):\n((?:.+\n)+)", re.MULTILINE)  # help sections that follow the options
 TRAILING = re.compile(r"[ \t]+$", re.MULTILINE)
 
 

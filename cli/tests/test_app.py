@@ -12,6 +12,7 @@ import typer
 from typer.testing import CliRunner
 
 from roost.cli.app import SUBCOMMAND_GROUP, build_app
+from roost.cli.root_help import SECTIONS
 
 GREETING = """
 import typer
@@ -65,3 +66,15 @@ def test_every_subcommand_is_declared_as_an_entry_point_and_loads_without_the_ot
     for subcommand in everything:
         assert subcommand in subcommands_of(build_app(subcommand)) < everything
     assert subcommands_of(build_app("no-such-subcommand")) == subcommands_of(build_app("--help")) == everything
+
+
+def test_the_help_opens_with_ten_commands_and_lists_every_other_once(capsys):
+    root = typer.main.get_command(build_app())
+    root.get_help(typer.Context(root))
+    text = capsys.readouterr().out
+    sections = [re.findall(r"^  ([a-z][\w-]+) ", part, re.MULTILINE) for part in text.split("\n\n")]
+    sections = [names for names in sections if names]
+    assert (len(sections[0]), sections[0][0]) == (10, "serve")
+    assert sorted(name for names in sections for name in names) == sorted(root.commands)
+    assert {name for section in SECTIONS.values() for name in section} == root.commands.keys()
+    assert max(map(len, text.splitlines())) <= 80

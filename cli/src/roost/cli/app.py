@@ -11,18 +11,14 @@ from typing import Annotated
 import typer
 
 from roost.cli.exits import exit_codes_help
-from roost.cli.options import PANELS
+from roost.cli.root_help import RootGroup
 from roost.cli.runner import print_stderr, run_with_io_errors
-from roost.cli.typed_options import TypedGroup
 from roost.cli.version import version_line
 from roost.service.environment import COMMON_PREFIX, strip_quotes
 from roost.service.process.compose_environment import adapt_to_compose
 from roost.service.process.early_signals import freeze_and_enable_gc
 
 SUBCOMMAND_GROUP = "roost.verbs"  # entry-point group: maps a subcommand's name to the function that registers its module's subcommands
-START_HERE = """Start here:
-  roost serve                                                   or: roost serve FOLDER_OF_GGUF_FILES
-  roost generate smollm2-135m-instruct "Who are you?" --chat    in another terminal"""
 
 
 def _show_version(is_requested: bool) -> None:
@@ -43,11 +39,11 @@ def build_app(subcommand: str = "") -> typer.Typer:
     """Build the Typer app. If the named subcommand is installed, import only its module, which shortens startup."""
     app = typer.Typer(
         name="roost",
-        cls=TypedGroup,
+        cls=RootGroup,
         no_args_is_help=True,
         pretty_exceptions_show_locals=False,
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
-        epilog=f"{START_HERE}\n\n{exit_codes_help()}",
+        epilog=exit_codes_help(),
     )
     app.callback()(_root)
     add_subcommands(app, subcommand)
@@ -57,8 +53,7 @@ def build_app(subcommand: str = "") -> typer.Typer:
 def add_subcommands(app: typer.Typer, subcommand: str) -> None:
     """Add the named subcommand to `app`, or all subcommands if the name is unknown. Report and skip modules that fail to import."""
     installed = importlib.metadata.entry_points(group=SUBCOMMAND_GROUP)
-    in_help_order = sorted(installed, key=lambda each: (each.name != "generate", each.value))  # `generate` leads its panel
-    modules = {each.value: each for each in installed.select(name=subcommand) or in_help_order}
+    modules = {each.value: each for each in installed.select(name=subcommand) or sorted(installed, key=lambda each: each.value)}
     for value, entry_point in modules.items():
         try:
             register = entry_point.load()
@@ -66,7 +61,6 @@ def add_subcommands(app: typer.Typer, subcommand: str) -> None:
             print_stderr(f"roost: subcommand {entry_point.name!r} ({value}) cannot be loaded: {error}")
         else:
             register(app)
-    app.registered_commands.sort(key=lambda each: PANELS.index(each.rich_help_panel) if each.rich_help_panel in PANELS else len(PANELS))
 
 
 def main() -> None:

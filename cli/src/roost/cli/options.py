@@ -13,10 +13,6 @@ from roost.client.transport.targets import DEFAULT_SIDECAR, DEFAULT_TARGET, LOCA
 DEFAULT_TARGETS = [LOCAL_CLUSTER]
 CLUSTER_PANEL = "Connection"
 
-START, USE, OPERATE, SERVE, STUDY = "Start", "Use a cluster", "Operate a cluster", "Run a single service", "Simulate and experiment"
-MACHINES = "Run on several machines"
-PANELS = (START, USE, MACHINES, OPERATE, SERVE, STUDY)  # order of the subcommand groups in --help
-
 
 def examples(*lines: str) -> str:
     """Format example commands as the epilog of a subcommand's --help."""

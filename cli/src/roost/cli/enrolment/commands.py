@@ -34,7 +34,7 @@ from roost.cli.local.state_database import (
     remember_database,
     remembered_database,
 )
-from roost.cli.options import MACHINES, examples
+from roost.cli.options import examples
 from roost.cli.runner import print_stderr, require_extras, run, show_error
 from roost.cluster.errors import InvalidField
 from roost.service.process.startup import python_module
@@ -67,8 +67,8 @@ def register(app: typer.Typer) -> None:
     init_examples = examples("roost init", "roost init --host gpu-0.example.com --sidecars", "roost init --worker --memory 8GB")
     join_examples = examples("roost join ADDRESS TOKEN", "roost join ADDRESS TOKEN --advertise gpu-1 --models models.toml", "roost join")
     saved = "\n\nFlags are saved, and apply to later runs until you give them again."
-    app.command(rich_help_panel=MACHINES, context_settings=_WITH_WORKER_FLAGS, epilog=init_examples + saved)(init)
-    app.command(rich_help_panel=MACHINES, context_settings=_WITH_WORKER_FLAGS, epilog=join_examples + saved)(join)
+    app.command(context_settings=_WITH_WORKER_FLAGS, epilog=init_examples + saved)(init)
+    app.command(context_settings=_WITH_WORKER_FLAGS, epilog=join_examples + saved)(join)
     member_commands.register(app)
 
 

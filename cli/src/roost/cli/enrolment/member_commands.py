@@ -14,7 +14,7 @@ import typer
 from roost.cli.certificates import utc_text
 from roost.cli.enrolment.arguments import CLUSTER_DIR, ClusterDir, duration_s, state_folder
 from roost.cli.enrolment.join_token import JOIN_PREFIX
-from roost.cli.options import MACHINES, AsJson, examples
+from roost.cli.options import AsJson, examples
 from roost.cli.runner import Json, print_json, print_secret, require_extras, run
 from roost.cluster.errors import InvalidField
 
@@ -27,11 +27,11 @@ def register(app: typer.Typer) -> None:
     tokens.command(name="create", epilog=examples("roost join-token create --ttl 1h"))(create_token)
     tokens.command(name="list", epilog=examples("roost join-token list"))(list_tokens)
     tokens.command(name="revoke", epilog=examples("roost join-token revoke 3f9a1c07"))(revoke_token)
-    app.add_typer(tokens, name="join-token", rich_help_panel=MACHINES)
+    app.add_typer(tokens, name="join-token")
     nodes = typer.Typer(no_args_is_help=True, help="List and remove the machines that have joined, on the first machine.")
     nodes.command(name="list", epilog=examples("roost nodes list"))(list_nodes)
     nodes.command(name="remove", epilog=examples("roost nodes remove gpu-1"))(remove_node)
-    app.add_typer(nodes, name="nodes", rich_help_panel=MACHINES)
+    app.add_typer(nodes, name="nodes")
 
 
 def create_token(

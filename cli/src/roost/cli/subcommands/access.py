@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.options import OPERATE, AsJson, examples
+from roost.cli.options import AsJson, examples
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_secret, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
@@ -44,12 +44,12 @@ def register(app: typer.Typer) -> None:
     keys.command(name="list", epilog=examples("roost api-keys list"))(list_keys)
     keys.command(name="set", epilog=examples("roost api-keys set ci --model small --model large --expires never"))(set_key)
     keys.command(epilog=examples("roost api-keys revoke ada"))(revoke)
-    app.add_typer(keys, name="api-keys", rich_help_panel=OPERATE)
+    app.add_typer(keys, name="api-keys")
     tenants = typer.Typer(no_args_is_help=True, help="Set the fair shares and limits of the teams that share the cluster.")
     tenants.command(name="set", epilog=examples("roost tenants set research weight=3 at_once=64"))(set_tenant)
     tenants.command(name="list", epilog=examples("roost tenants list"))(list_tenants)
     tenants.command(name="remove", epilog=examples("roost tenants remove research"))(remove_tenant)
-    app.add_typer(tenants, name="tenants", rich_help_panel=OPERATE)
+    app.add_typer(tenants, name="tenants")
 
 
 @calls_cluster

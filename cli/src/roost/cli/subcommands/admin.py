@@ -17,7 +17,7 @@ from roost.cli.completion import Model, WorkerName
 from roost.cli.connection import RECONNECT_S, Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.model_names import in_any_case
-from roost.cli.options import OPERATE, USE, AsJson, Interval, LongTimeout, Timeout, Watch, examples, finite
+from roost.cli.options import AsJson, Interval, LongTimeout, Timeout, Watch, examples, finite
 from roost.cli.output.json_views import outcomes_json, planned_json, state_json
 from roost.cli.output.one_machine import machine_view
 from roost.cli.output.tables import console_for_stdout, planned_table, state_view, table
@@ -38,17 +38,14 @@ Worker = Annotated[
 
 
 def register(app: typer.Typer) -> None:
-    app.command(rich_help_panel=USE, epilog=examples("roost state --watch", "roost state --json | jq .cache_hit_rate"))(state)
+    app.command(epilog=examples("roost state --watch", "roost state --json | jq .cache_hit_rate"))(state)
     app.command(
-        rich_help_panel=OPERATE,
         epilog=examples("roost load smollm2-135m-instruct --replicas 2", "roost load smollm2-135m-instruct --worker worker-1 --pin"),
     )(load)
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost unload smollm2-135m-instruct --worker worker-1 --when-free"))(unload)
-    app.command(
-        rich_help_panel=OPERATE, epilog=examples("roost unpin smollm2-135m-instruct", "roost unpin smollm2-135m-instruct --worker worker-1")
-    )(unpin)
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost drain worker-2", "roost drain worker-2 --resume"))(drain)
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost plan", "roost plan defragment --do"))(plan)
+    app.command(epilog=examples("roost unload smollm2-135m-instruct --worker worker-1 --when-free"))(unload)
+    app.command(epilog=examples("roost unpin smollm2-135m-instruct", "roost unpin smollm2-135m-instruct --worker worker-1"))(unpin)
+    app.command(epilog=examples("roost drain worker-2", "roost drain worker-2 --resume"))(drain)
+    app.command(epilog=examples("roost plan", "roost plan defragment --do"))(plan)
 
 
 @calls_cluster

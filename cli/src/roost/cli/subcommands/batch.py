@@ -16,7 +16,7 @@ from rich.text import Text
 from roost.cli.batch.lines import BatchItem, read_items
 from roost.cli.batch.results import BatchResults, open_results
 from roost.cli.exits import ExitCode
-from roost.cli.options import USE, examples
+from roost.cli.options import examples
 from roost.cli.runner import print_stderr, run
 from roost.cli.subcommands.records import seconds_text
 from roost.cluster.errors import InvalidField
@@ -29,7 +29,7 @@ QUIET_S: Final = 30.0  # without a result for this long, the progress says what 
 
 def register(app: typer.Typer) -> None:
     epilog = examples("roost batch requests.jsonl -o results.jsonl", "roost batch eval.jsonl -o results.jsonl --model small --model large")
-    app.command(epilog=epilog, rich_help_panel=USE)(batch)
+    app.command(epilog=epilog)(batch)
 
 
 def batch(

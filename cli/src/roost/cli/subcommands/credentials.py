@@ -9,7 +9,7 @@ from typing import Annotated, Final
 import typer
 
 from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, make_authority, sign
-from roost.cli.options import OPERATE, examples
+from roost.cli.options import examples
 from roost.cli.runner import print_secret, print_stderr, run
 from roost.cluster.encodings import appended_line
 from roost.cluster.errors import InvalidField
@@ -40,8 +40,8 @@ def register(app: typer.Typer) -> None:
     certs = typer.Typer(no_args_is_help=True, help="Create a cluster CA and sign certificates that carry a role and a name.")
     certs.command(name="init", epilog=examples("roost certs init certs --host gpu-1"))(init)
     certs.command(name="add", epilog=examples("roost certs add certs worker worker-1 --host gpu-1"))(add)
-    app.add_typer(certs, name="certs", rich_help_panel=OPERATE)
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost token operator ada --file tokens > ada.token"))(token)
+    app.add_typer(certs, name="certs")
+    app.command(epilog=examples("roost token operator ada --file tokens > ada.token"))(token)
 
 
 def init(folder: Folder, *, trust_domain: TrustDomain = "roost", host: Hosts = None, days: Days = 90) -> None:

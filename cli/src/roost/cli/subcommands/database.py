@@ -15,7 +15,7 @@ import typer
 from google.protobuf.json_format import MessageToDict
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.options import OPERATE, AsJson, examples
+from roost.cli.options import AsJson, examples
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_stderr, require_extras, run
 from roost.cli.subcommands.cluster_entries import show_warnings
@@ -49,7 +49,7 @@ def register(app: typer.Typer) -> None:
     group.command(epilog=examples("roost database backup roost.backup --uploads", "roost database backup roost.backup --offline"))(backup)
     group.command(epilog=examples("roost database restore roost.backup --yes"))(restore)
     group.command(epilog=examples("roost database accept --yes"))(accept)
-    app.add_typer(group, name="database", rich_help_panel=OPERATE)
+    app.add_typer(group, name="database")
 
 
 @calls_cluster

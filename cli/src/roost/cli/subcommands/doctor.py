@@ -18,7 +18,7 @@ from roost.cli.doctor.gpu_findings import LocalGpu, bug_report
 from roost.cli.doctor.probes import check_local_files, check_reasoning_parsers, run_checks
 from roost.cli.exits import ExitCode
 from roost.cli.extras import missing_extra
-from roost.cli.options import OPERATE, AsJson, Timeout, examples
+from roost.cli.options import AsJson, Timeout, examples
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.runner import Json, print_json, print_stderr, require_extras, run
 from roost.cluster.config_entries import MODEL
@@ -30,7 +30,6 @@ _STYLE = {FindingSeverity.BROKEN: "red", FindingSeverity.WARNING: "yellow"}
 
 def register(app: typer.Typer) -> None:
     app.command(
-        rich_help_panel=OPERATE,
         epilog=examples(
             "roost doctor",
             "roost doctor --models models.toml",

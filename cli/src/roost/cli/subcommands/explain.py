@@ -13,7 +13,7 @@ from rich.table import Table
 
 from roost.cli.completion import requests
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.options import OPERATE, AsJson, Timeout, examples
+from roost.cli.options import AsJson, Timeout, examples
 from roost.cli.output.json_views import decision_json
 from roost.cli.output.one_machine import without_workers
 from roost.cli.output.tables import backoff_text, console_for_stdout, percent_text, size_text, table
@@ -54,7 +54,6 @@ PRICE_TERMS = {
 
 def register(app: typer.Typer) -> None:
     app.command(
-        rich_help_panel=OPERATE,
         epilog=examples(
             "roost generate smollm2-135m-instruct Hello --request-id mine",
             "roost explain",

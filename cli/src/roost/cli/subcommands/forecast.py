@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.options import OPERATE, AsJson, Timeout, examples
+from roost.cli.options import AsJson, Timeout, examples
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, run
 from roost.client.results import ModelForecast
@@ -18,9 +18,7 @@ from roost.cluster.names import printable
 
 
 def register(app: typer.Typer) -> None:
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost forecast", "roost forecast --json | jq '.models[].copies_wanted'"))(
-        forecast
-    )
+    app.command(epilog=examples("roost forecast", "roost forecast --json | jq '.models[].copies_wanted'"))(forecast)
 
 
 @calls_cluster

@@ -15,7 +15,7 @@ from roost.cli.completion import Model
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.model_names import in_any_case
-from roost.cli.options import USE, AsJson, LongTimeout, Priority, RequestId, Timeout, examples, finite
+from roost.cli.options import AsJson, LongTimeout, Priority, RequestId, Timeout, examples, finite
 from roost.cli.output.json_views import cache_json, decision_json, generation_json
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.fetch_progress import DownloadProgress
@@ -37,7 +37,6 @@ MIN_REPORTED_WAIT_S = 1.0  # shorter waits may be only connection setup
 
 def register(app: typer.Typer) -> None:
     app.command(
-        rich_help_panel=USE,
         epilog=examples(
             'roost generate smollm2-135m-instruct "What is the capital of France?" --chat',
             'roost generate smollm2-135m-instruct "The capital of France is" --verbose --max-tokens 8',
@@ -45,7 +44,6 @@ def register(app: typer.Typer) -> None:
         ),
     )(generate)
     app.command(
-        rich_help_panel=USE,
         epilog=examples("roost schedule smollm2-135m-instruct --priority 5 --json", "roost schedule smollm2-135m-instruct --reserve"),
     )(schedule)
 

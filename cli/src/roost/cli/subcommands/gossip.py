@@ -15,7 +15,7 @@ from rich.table import Table
 
 from roost.cli.connection import RECONNECT_S, Connection, calls_cluster
 from roost.cli.exits import ExitCode
-from roost.cli.options import OPERATE, AsJson, Interval, Timeout, Watch, examples
+from roost.cli.options import AsJson, Interval, Timeout, Watch, examples
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import Json, error_text, print_json, print_secret, print_stderr, run
 from roost.client.errors import ClusterUnreachable
@@ -34,14 +34,14 @@ KeyId = Annotated[str, typer.Argument(metavar="KEY_ID", help="Key ID (see `roost
 
 
 def register(app: typer.Typer) -> None:
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost members --watch", "roost members --json -c 10.0.0.5:7846"))(members)
+    app.command(epilog=examples("roost members --watch", "roost members --json -c 10.0.0.5:7846"))(members)
     keys = typer.Typer(no_args_is_help=True, help="Show and rotate the keys of an encrypted gossip cluster, on all its sidecars.")
     keys.command(name="generate", epilog=examples("roost keys generate > gossip.key"))(generate_key)
     keys.command(name="list")(list_keys)
     keys.command(name="install", epilog=examples("roost keys install gossip.key"))(install)
     keys.command(name="use")(use)
     keys.command(name="remove")(remove)
-    app.add_typer(keys, name="keys", rich_help_panel=OPERATE)
+    app.add_typer(keys, name="keys")
 
 
 # --- members --------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ import typer
 from roost.cli.exits import ExitCode
 from roost.cli.gpu_builds import BUILDS, INDEX, choose_build
 from roost.cli.installation import this_installation
-from roost.cli.options import SERVE, examples
+from roost.cli.options import examples
 from roost.cli.runner import print_stderr, require_extras
 from roost.cluster.errors import InvalidField
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
@@ -34,7 +34,7 @@ class _InstallFailed(Exception):
 
 def register(app: typer.Typer) -> None:
     shown = examples("roost install-gpu", "roost install-gpu --build vulkan --yes")
-    app.command(name="install-gpu", rich_help_panel=SERVE, epilog=shown)(install_gpu)
+    app.command(name="install-gpu", epilog=shown)(install_gpu)
 
 
 def install_gpu(

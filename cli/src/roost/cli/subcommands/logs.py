@@ -14,7 +14,7 @@ import typer
 from roost.cli.completion import models, workers
 from roost.cli.connection import RECONNECT_S, Connection, calls_cluster
 from roost.cli.exits import ExitCode
-from roost.cli.options import OPERATE, Timeout, examples
+from roost.cli.options import Timeout, examples
 from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState, WorkerSnapshot
@@ -37,7 +37,6 @@ _DENIED: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DE
 
 def register(app: typer.Typer) -> None:
     app.command(
-        rich_help_panel=OPERATE,
         epilog=examples(
             "roost logs smollm2-135m-instruct",
             "roost logs smollm2-135m-instruct --worker worker-1 --tail 20",

@@ -28,7 +28,7 @@ from roost.cli.entry_warnings import gguf_warnings, path_warnings, server_warnin
 from roost.cli.exits import ExitCode
 from roost.cli.extras import missing_extra
 from roost.cli.llama_swap.convert import ImportedConfig, ImportHost, convert
-from roost.cli.options import USE, AsJson, Timeout, examples
+from roost.cli.options import AsJson, Timeout, examples
 from roost.cli.output.json_views import model_json
 from roost.cli.output.one_machine import machine_models_table
 from roost.cli.output.tables import console_for_stdout, models_table
@@ -94,7 +94,7 @@ def register(app: typer.Typer) -> None:
     group.command(name="history", epilog=examples("roost models history", "roost models history chat --since 2h"))(history)
     group.command(name="files", epilog=examples("roost models files", "roost models files --json"))(files)
     group.command(name="prune", epilog=examples("roost models prune --dry-run", "roost models prune --keep 50GB"))(prune)
-    app.add_typer(group, name="models", rich_help_panel=USE)
+    app.add_typer(group, name="models")
 
 
 @calls_cluster

@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import typer
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.options import USE, examples
+from roost.cli.options import examples
 from roost.cli.runner import print_stderr, run
 from roost.cli.storage.fetch_progress import download_bar
 from roost.cli.subcommands.services import exec_module
@@ -33,7 +33,7 @@ LOAD_TIMEOUT_S: Final = 86_400.0  # a worker gives up a stalled download by itse
 
 def register(app: typer.Typer) -> None:
     shown = examples("roost pull hf:Qwen/Qwen3-4B-GGUF:Q4_K_M", "roost pull my-model --models models.toml")
-    app.command(rich_help_panel=USE, epilog=shown)(pull)
+    app.command(epilog=shown)(pull)
 
 
 @calls_cluster

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.options import OPERATE, AsJson, examples
+from roost.cli.options import AsJson, examples
 from roost.cli.output.one_machine import without_workers
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_stderr, run
@@ -45,12 +45,12 @@ AsCsv = Annotated[bool, typer.Option("--csv", metavar="", help="Print CSV instea
 
 def register(app: typer.Typer) -> None:
     epilog = examples("roost usage", "roost usage --by tenant,model --since 7d", "roost usage --by day,key --csv")
-    app.command(epilog=epilog, rich_help_panel=OPERATE)(usage)
+    app.command(epilog=epilog)(usage)
     epilog = examples(
         "roost requests", "roost requests --running", "roost requests --key ada --outcome failed", "roost requests --since 2h --min-wait 10"
     )
-    app.command(epilog=epilog, rich_help_panel=OPERATE)(requests)
-    app.command(epilog=examples("roost cancel 5f0c2a9e", "roost cancel job-7 --key ci"), rich_help_panel=OPERATE)(cancel)
+    app.command(epilog=epilog)(requests)
+    app.command(epilog=examples("roost cancel 5f0c2a9e", "roost cancel job-7 --key ci"))(cancel)
 
 
 def filter_of(since: str, until: str, key: str = "", tenant: str = "", model: str = "") -> RecordFilter:

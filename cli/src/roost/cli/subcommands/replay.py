@@ -11,7 +11,7 @@ import typer
 from rich.table import Table
 
 from roost.cli.exits import ExitCode
-from roost.cli.options import OPERATE, AsJson, examples
+from roost.cli.options import AsJson, examples
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.recordings import ComparedFile, ReplayedFile, compare_file, read_config, recording_files, replay_file
 from roost.cli.runner import Json, print_json, print_stderr, run
@@ -30,7 +30,6 @@ OPEN_LOOP_NOTE = (
 
 def register(app: typer.Typer) -> None:
     app.command(
-        rich_help_panel=OPERATE,
         epilog=examples("roost replay decisions.jsonl", "roost replay decisions.jsonl --policy least-loaded --json"),
     )(replay)
 

@@ -13,7 +13,7 @@ import typer
 from roost.cli import completion
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
-from roost.cli.options import OPERATE, AsJson, examples, not_negative, positive
+from roost.cli.options import AsJson, examples, not_negative, positive
 from roost.cli.runner import print_json, print_stderr, run
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut, ClusterUnreachable
@@ -29,7 +29,7 @@ MOVE_S = 5.0  # after the grace period, the requests that can move have done so
 
 
 def register(app: typer.Typer) -> None:
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost restart --rolling", "roost restart worker-2 --grace 5"))(restart)
+    app.command(epilog=examples("roost restart --rolling", "roost restart worker-2 --grace 5"))(restart)
 
 
 @calls_cluster

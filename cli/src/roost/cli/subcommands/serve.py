@@ -11,7 +11,7 @@ import typer
 
 from roost.cli.local.login_units import launchd_agent, systemd_user_unit
 from roost.cli.local.preconditions import check_installed, checked_models
-from roost.cli.options import START, examples
+from roost.cli.options import examples
 from roost.cli.subcommands.start_options import (
     Adopt,
     host_option,
@@ -35,7 +35,6 @@ _SOURCE_VARIABLES = ("ROOST_WORKER_MODELS", "ROOST_WORKER_ADOPT")
 
 def register(app: typer.Typer) -> None:
     app.command(
-        rich_help_panel=START,
         epilog=examples(
             "roost serve",
             "roost serve hf:Qwen/Qwen3-8B-GGUF:Q4_K_M",

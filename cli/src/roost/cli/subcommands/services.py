@@ -11,7 +11,6 @@ from typing import NoReturn
 
 import typer
 
-from roost.cli.options import SERVE, STUDY
 from roost.cli.runner import require_extras
 from roost.service.process.startup import python_module
 
@@ -19,9 +18,8 @@ PASS_THROUGH = {"ignore_unknown_options": True, "allow_extra_args": True, "allow
 
 
 def register(app: typer.Typer) -> None:
-    for panel, subcommands in ((SERVE, (coordinator, worker, gossip, gateway, prepare)), (STUDY, (simulate, experiment))):
-        for subcommand in subcommands:
-            app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=panel)(subcommand)
+    for subcommand in (coordinator, worker, gossip, gateway, prepare, simulate, experiment):
+        app.command(context_settings=PASS_THROUGH, add_help_option=False)(subcommand)
 
 
 def coordinator(context: typer.Context) -> None:

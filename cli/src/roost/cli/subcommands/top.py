@@ -17,7 +17,7 @@ from rich.console import Console, RenderableType
 from rich.live import Live
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.options import OPERATE, Timeout, examples
+from roost.cli.options import Timeout, examples
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.runner import run
 from roost.cli.top.drawing import columns_of, render_page, render_screen
@@ -31,7 +31,7 @@ _READ_BYTES = 1024
 
 
 def register(app: typer.Typer) -> None:
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost top", "roost top --models", "roost top --once | head"))(top)
+    app.command(epilog=examples("roost top", "roost top --models", "roost top --once | head"))(top)
 
 
 @calls_cluster

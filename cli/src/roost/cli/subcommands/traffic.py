@@ -15,7 +15,7 @@ import typer
 
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
-from roost.cli.options import OPERATE, AsJson, examples, finite, not_negative, positive
+from roost.cli.options import AsJson, examples, finite, not_negative, positive
 from roost.cli.runner import Json, handle_signals, print_json, print_stderr, run
 from roost.cli.traffic.gateway import GatewayCaller
 from roost.cli.traffic.generator import Traffic, TrafficCounts, TrafficOptions, TrafficTarget, models_that_fit
@@ -27,7 +27,6 @@ PROGRESS_INTERVAL_S = 10.0  # progress interval on stderr
 
 def register(app: typer.Typer) -> None:
     app.command(
-        rich_help_panel=OPERATE,
         epilog=examples(
             "roost traffic", "roost traffic --models smollm2-135m-instruct,smollm2-135m-instruct-q4_0 --rate 5 --duration 60 --seed 7"
         ),

@@ -16,7 +16,7 @@ from roost.cli.local.gateway_ports import with_free_gateway_ports
 from roost.cli.local.lifecycle import ClusterLifecycle, UpOptions
 from roost.cli.local.preconditions import check_installed, checked_models
 from roost.cli.local.process_specs import BASE_ETCD_PORT, BASE_GOSSIP_PORT, BASE_SIDECAR_PORT, ClusterOptions, Mode, cluster_processes
-from roost.cli.options import START, examples, not_negative, positive
+from roost.cli.options import examples, not_negative, positive
 from roost.cli.runner import print_stderr, run
 from roost.cli.subcommands.start_options import (
     PORTS_PANEL,
@@ -47,7 +47,6 @@ FIRST_REQUEST_PANEL = "First request"
 
 def register(app: typer.Typer) -> None:
     app.command(
-        rich_help_panel=START,
         epilog=examples(
             "roost up",
             'roost up --model smollm2-135m-instruct --prompt "The capital of France is the city of"',

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.options import STUDY, AsJson, examples
+from roost.cli.options import AsJson, examples
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_stderr, require_extras, run
 from roost.cli.subcommands.records import Since, Until, filter_of, seconds_text
@@ -35,7 +35,7 @@ Export = Annotated[
 
 def register(app: typer.Typer) -> None:
     epilog = examples("roost capacity", "roost capacity --since 7d --try workers=+1 --try memory=2x,traffic=2x --plot capacity.png")
-    app.command(epilog=epilog, rich_help_panel=STUDY)(capacity)
+    app.command(epilog=epilog)(capacity)
 
 
 @calls_cluster

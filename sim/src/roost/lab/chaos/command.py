@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from roost.cli.exits import ExitCode
-from roost.cli.options import STUDY, examples, positive
+from roost.cli.options import examples, positive
 from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.cluster.errors import InvalidField
 from roost.lab.chaos.core.report import HEADINGS, ScenarioResult, cells, render_report
@@ -22,7 +22,6 @@ MAX_TRIALS = 1_000
 
 def register(app: typer.Typer) -> None:
     app.command(
-        rich_help_panel=STUDY,
         epilog=examples(
             "roost chaos --list",
             "roost chaos --rows worker-killed --trials 3",
