@@ -100,7 +100,7 @@ class Cost:
     later_turns_s: float = 0.0
     reuse_s: float = 0.0  # a gain
 
-    def with_load(self, queue_s: float, load_s: float, memory_s: float, eviction_s: float, crowding_s: float) -> Cost:
+    def with_load(self, queue_s: float, load_s: float, memory_s: float = 0.0, eviction_s: float = 0.0, crowding_s: float = 0.0) -> Cost:
         """Return this cost with the terms of a model load."""
         return Cost(
             queue_s,

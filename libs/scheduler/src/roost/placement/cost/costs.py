@@ -108,11 +108,11 @@ class CostModel:
         """Add a model load to the price `ready`."""
         queue_s = estimate.wait_s - load_s if estimate.wait_s > load_s else 0.0
         if estimate.is_loading or candidate.reserved.by_model.get(model):
-            return ready.with_load(queue_s, load_s, 0.0, 0.0, 0.0), estimate
+            return ready.with_load(queue_s, load_s), estimate
         load_s, memory_s = load_s - estimate.memory_s, estimate.memory_s
         work_s = ready.first_token_s + ready.ahead_s + ready.running_s
         if queue_s + load_s + memory_s + work_s >= at_most:
-            return ready.with_load(queue_s, load_s, memory_s, 0.0, 0.0), estimate
+            return ready.with_load(queue_s, load_s, memory_s), estimate
         forecast = self.eviction.forecast_for(candidate, model)
         memory_s = max(memory_s, forecast.memory_s - estimate.fetch_s)
         if forecast.unload_s:  # counted as load time: unlike a wait for memory, it does not shrink while the request stays queued

@@ -86,7 +86,7 @@ class Migration(Plan):
         cost, estimate = self._costs.of(candidate, request)
         saved_s = min(cost.memory_s, estimate.memory_s)
         pause_s = self._tuning.migration_pause_s
-        cost = cost.with_load(cost.queue_s, cost.load_s, pause_s, option.others_s, cost.crowding_s)
+        cost = cost.with_load(cost.queue_s, cost.load_s, memory_s=pause_s, eviction_s=option.others_s, crowding_s=cost.crowding_s)
         estimate = replace(estimate, wait_s=estimate.wait_s - saved_s + pause_s, load_s=cost.load_s + pause_s, memory_s=pause_s)
         return Choice(candidate, cost, {candidate: (cost, estimate)}, option.moves, "migration")
 

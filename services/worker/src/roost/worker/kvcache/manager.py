@@ -61,7 +61,8 @@ from roost.worker.kvcache.table import SlotTable
 MARGIN_S: Final = 1.0
 MIN_MARGIN_TOKENS: Final = 128
 MAX_MARGIN_SHARE: Final = 0.5  # of the cache, for the margins of all slots
-STEP_TOKENS: Final = 32  # by which a margin is renewed
+# A renewed margin gets these extra tokens, so that not every token renews it.
+STEP_TOKENS: Final = 32
 OUTPUT_WEIGHT: Final = 0.3  # of a response, in the usual number of output tokens
 MAX_CROWDED_OUT: Final = 64
 

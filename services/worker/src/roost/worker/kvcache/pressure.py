@@ -35,7 +35,8 @@ def pause_excess(table: SlotTable) -> None:
 
 def is_prepared(table: SlotTable, allocation: CacheAllocation) -> bool:
     """Return whether an admitted request has its slot and cells, or nothing under way would free more."""
-    if table.is_saving() if allocation.slot is None else allocation.slot.steps:
+    has_pending_io = table.is_saving() if allocation.slot is None else bool(allocation.slot.steps)
+    if has_pending_io:
         return False
     if table.fits(table.taken_cells()):
         return True

@@ -159,11 +159,19 @@ class _Forwarded(Translation):
         if not data:
             return ()
         if self._has_sent:
-            chunk = HttpChunk(data, tokens, True, is_plain_text=relay.is_plain_text)
+            chunk = HttpChunk(data, tokens, is_stream=True, is_plain_text=relay.is_plain_text)
         else:
             self._has_sent = True
             headers = _public_headers(call.exchange.headers) + self._warnings
-            chunk = HttpChunk(data, tokens, True, 200, headers, self.resume is not None, relay.is_plain_text)
+            chunk = HttpChunk(
+                data,
+                tokens,
+                is_stream=True,
+                status=200,
+                headers=headers,
+                is_continuation=self.resume is not None,
+                is_plain_text=relay.is_plain_text,
+            )
         return (chunk,) if self._has_started else (self._start_stream(), chunk)
 
     def _start_stream(self) -> PrefillDone:
@@ -243,7 +251,7 @@ class _Forwarded(Translation):
 
 
 def _in_chunks(relay: ResponseRelay, status: int, headers: Headers, body: bytes) -> list[HttpChunk]:
-    first = HttpChunk(body[:CHUNK_BYTES], max(0, relay.completion_tokens), False, status, headers)
+    first = HttpChunk(body[:CHUNK_BYTES], tokens=max(0, relay.completion_tokens), status=status, headers=headers)
     return [first, *(HttpChunk(body[at : at + CHUNK_BYTES]) for at in range(CHUNK_BYTES, len(body), CHUNK_BYTES))]
 
 
