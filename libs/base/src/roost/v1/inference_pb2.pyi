@@ -381,7 +381,7 @@ class Scheduled(_message.Message):
     action: _messages_pb2.Action.ValueType
     """How the worker will serve the request."""
     estimated_wait_s: _builtins.float
-    """Expected TTFT in seconds. 0: immediate."""
+    """The expected seconds in queues and for the model's load. The prefill follows, so the first token comes later."""
     reason: _builtins.str
     """A human-readable explanation of the choice."""
     attempt: _builtins.int

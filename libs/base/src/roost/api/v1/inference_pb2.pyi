@@ -876,7 +876,7 @@ class Scheduled(_message.Message):
     reason: _builtins.str
     """Why it was chosen, in words."""
     estimated_wait_s: _builtins.float
-    """The expected seconds until the first token."""
+    """The expected seconds in queues and for the model's load. The prefill follows, so the first token comes later."""
     attempt: _builtins.int
     """The attempt's number, from 1."""
     request_id: _builtins.str
