@@ -26,8 +26,8 @@ def test_no_message_advises_to_install_a_name_that_is_like_ours() -> None:
 
 # --- what the code defines ------------------------------------------------------------------------
 
-# Public API that only users call: wire helpers, and the deprecated `Central` facade.
-_USED_ONLY_BY_USERS = {"from_refusal", "generation_request_to_wire", "Central"}
+# Public API that only users call: a wire helper, and the deprecated `Central` facade.
+_USED_ONLY_BY_USERS = {"from_refusal", "Central"}
 # Class names that are defined twice. Do not add any: a search for a class should find one definition.
 _DUPLICATE_CLASS_NAMES = {
     "Action",  # the scheduler's, and the public roost.worker.Action

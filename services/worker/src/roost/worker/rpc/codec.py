@@ -123,10 +123,6 @@ def _chat_from_wire(wire: worker_pb2.GenerateRequest) -> Chat:
     return Chat(tuple(ChatMessage(message.role, message.content, message.more_json) for message in wire.messages), wire.chat_options_json)
 
 
-def _messages_to_wire(chat: Chat) -> list[worker_pb2.ChatMessage]:
-    return [worker_pb2.ChatMessage(role=message.role, content=message.content, more_json=message.more) for message in chat.messages]
-
-
 def _policy_from_wire(wire: worker_pb2.ResumePolicy.ValueType) -> ResumePolicy:
     policy = _POLICIES_FROM_WIRE.get(wire)
     if policy is None:
@@ -153,61 +149,6 @@ def generated_from_wire(wire: worker_pb2.Generated) -> Generated:
         approximate_because=(wire.approximate_because or UNKNOWN_REASON) if is_approximate else "",
         handed_over_s=wire.handed_over_s if wire.HasField("handed_over_s") else None,
         handed_over_by=wire.handed_over_by,
-    )
-
-
-def generated_to_wire(generated: Generated) -> worker_pb2.Generated:
-    return worker_pb2.Generated(
-        ids=generated.ids,
-        text=generated.text,
-        tokens=generated.tokens,
-        fingerprint=generated.fingerprint,
-        resumes=generated.resumes,
-        exactness=_exactness(generated.approximate_because),
-        approximate_because=generated.approximate_because,
-        handed_over_s=generated.handed_over_s,
-        handed_over_by=generated.handed_over_by,
-    )
-
-
-def generation_request_to_wire(request: GenerationRequest) -> worker_pb2.GenerateRequest:
-    return worker_pb2.GenerateRequest(
-        model=request.model,
-        prompt=request.prompt,
-        request_id=request.request_id,
-        priority=request.priority,
-        max_tokens=request.max_tokens,
-        temperature=request.temperature,
-        top_p=request.top_p,
-        top_k=request.top_k,
-        seed=request.seed,
-        stop=request.stop,
-        decision_id=request.decision_id,
-        waited_s=request.waited_s,
-        time_left_s=request.time_left_s,
-        waited_for_load=request.waited_for_load,
-        spare_copies=request.spare_copies,
-        cache_peer=request.cache_peer,
-        replica=request.replica,
-        starts_replica=request.starts_replica,
-        prefix_blocks=request.hashes.blocks,
-        prefix_bytes=request.hashes.length,
-        session=request.session,
-        caller=request.caller,
-        reports_start=request.reports_start,
-        generated=None if request.generated == NOTHING_GENERATED else generated_to_wire(request.generated),
-        generation_id=request.generation_id,
-        attempt=request.attempt,
-        resume_policy=RESUME_POLICIES[request.resume_policy],
-        presence_penalty=request.presence_penalty,
-        frequency_penalty=request.frequency_penalty,
-        repeat_penalty=request.repeat_penalty,
-        logprobs=request.logprobs,
-        inherited_sampling=request.inherited_sampling,
-        messages=[] if request.chat is None else _messages_to_wire(request.chat),
-        chat_options_json="" if request.chat is None else request.chat.options,
-        embed=() if request.embedding is None else request.embedding.inputs,
-        dimensions=0 if request.embedding is None else request.embedding.dimensions,
     )
 
 
