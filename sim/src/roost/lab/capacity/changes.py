@@ -15,7 +15,7 @@ from roost.cluster.model_spec import ModelSpec
 from roost.cluster.quantities import parse_count, parse_number
 from roost.cluster.setting_names import setting_name
 from roost.cluster.sizes import missing_unit, parse_size
-from roost.lab.capacity.history import SLEEPERS, History, Outcome
+from roost.lab.capacity.history import History, Outcome, default_sleepers
 from roost.placement.registry import DEFAULT_POLICY, policy_names
 from roost.sim.load.clients import Delays
 from roost.sim.planes.report_links import Reports
@@ -127,7 +127,9 @@ def workers_with(change: ClusterChange, history: History) -> list[SimWorkerConfi
 
 
 def _changed(worker: SimWorkerConfig, change: ClusterChange) -> SimWorkerConfig:
-    capacity, storage = worker.capacity, replace(worker.storage, sleepers=SLEEPERS) if change.sleeps else worker.storage
+    capacity, storage = worker.capacity, worker.storage
+    if change.sleeps:
+        storage = replace(storage, sleepers=default_sleepers(capacity.pools))
     factor = change.memory * (change.memory_bytes / max(1, capacity.memory_bytes) if change.memory_bytes else 1.0)
     pools = tuple(
         pool._replace(capacity_bytes=round(pool.capacity_bytes * factor), total_bytes=round(pool.total_bytes * factor))

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from roost.client.records import stays
 from roost.client.results import ClusterState
 from roost.cluster.errors import InvalidField
+from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, GGUF_ENGINES, SIMULATED, ModelSpec
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
 from roost.lab.capacity.batches import batch_delays, server_of, turns_of
@@ -24,7 +25,7 @@ from roost.worker.core.worker_core import Capacity
 MIN_REQUESTS: Final = 50  # with fewer, a p95 rests on 2 requests
 MAX_GAP_S: Final = 900.0  # a longer pause is shortened, which saves simulating idle nights
 QUEUE_CAPACITY: Final = 256  # a worker's default, which it does not report
-SLEEPERS: Final = 4
+SLEEPERS_PER_GPU: Final = 4  # likewise
 # The outcomes that more capacity could have prevented.
 REJECTED: Final = frozenset({"no_capacity", "no_workers", "no_worker_took_it", "deadline_impossible", "timed_out"})
 
@@ -172,6 +173,11 @@ def _spec(model: CatalogueModel, size_bytes: int, loads: Sequence[ModelEvent], w
     return replace(spec, footprint=footprint)
 
 
+def default_sleepers(pools: Sequence[MemoryPool]) -> int:
+    """Return how many models may sleep on a worker with these memory pools, of which the first is its RAM."""
+    return SLEEPERS_PER_GPU * max(1, len(pools) - 1)
+
+
 def _config(worker: WorkerState, names: Sequence[str], at_start: set[tuple[str, str]], events: Sequence[ModelEvent]) -> SimWorkerConfig:
     own = [event for event in events if event.worker == worker.node_id]
     slots = max(own, key=lambda event: event.at).worker_slots if own else 0
@@ -180,7 +186,8 @@ def _config(worker: WorkerState, names: Sequence[str], at_start: set[tuple[str, 
     storage = Storage()
     if wakes := [event.seconds for event in own if event.event == "woke"]:
         sleeps = [timing.unload_time_s for timing in worker.timings.values() if timing.wake_time_s and timing.unload_time_s]
-        storage = Storage(sleepers=SLEEPERS, wake_s=statistics.fmean(wakes), sleep_s=statistics.fmean(sleeps or [storage.sleep_s]))
+        sleep_s = statistics.fmean(sleeps or [storage.sleep_s])
+        storage = Storage(sleepers=default_sleepers(pools), wake_s=statistics.fmean(wakes), sleep_s=sleep_s)
     capacity = Capacity(worker.memory_capacity_bytes, slots, QUEUE_CAPACITY, pools=pools, max_sleepers=storage.sleepers)
     warm = tuple(name for name in names if name in pinned or (worker.node_id, name) in at_start)
     return SimWorkerConfig(capacity, warm, storage=storage, pinned=pinned)
