@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from roost.sim.prefix_trace import PrefixTrace, TracedConversation, TracedRequest, requests_in
-from roost.sim.prefixes import BlockIds
-from roost.sim.trace_files.formats import MINUTE_S, MOONCAKE_BLOCK_TOKENS, TraceRow, read_entries
+from roost.sim.trace_files.formats import MINUTE_S, TraceRow, read_entries
+from roost.sim.trace_files.mooncake import NO_BLOCKS
 from roost.sim.trace_files.table import UnreadableTrace
 
 __all__ = [
@@ -81,8 +81,7 @@ def read_any_trace(path: Path, *, seed: int = 1, with_blocks: bool = True) -> li
         return PrefixTrace(conversations=conversations)
     if not requests:
         return _by_arrival(rows)
-    no_blocks = BlockIds((), MOONCAKE_BLOCK_TOKENS)
-    requests += [TracedRequest("model", row.prompt_tokens, row.output_tokens, no_blocks, row.arrival_s) for row in rows]
+    requests += [TracedRequest(row.model or "model", row.prompt_tokens, row.output_tokens, NO_BLOCKS, row.arrival_s) for row in rows]
     return PrefixTrace(requests=_by_arrival(requests))
 
 

@@ -57,7 +57,7 @@ class Locale:
         else:
             text = cell.strip()
             is_grouped = _AMBIGUOUS.fullmatch(text) and not self._is_decimal_mark(text[-4]) and (text[-4] == "," or text[-3:] != "000")
-            number = float(text[:-4] + text[-3:]) if is_grouped else self._number(text)
+            number = float(text[:-4] + text[-3:]) if is_grouped else self.number(text)
         if not (0 <= number <= MAX_COUNT and number.is_integer()):
             raise ValueError(f"{cell!r:.80} must be a whole number from 0 to {MAX_COUNT}")
         return int(number)
@@ -70,7 +70,7 @@ class Locale:
         elif _is_date(text):
             seconds = self._date_and_time(text)
         else:
-            seconds = self._number(_UNIT.sub("", text))
+            seconds = self.number(_UNIT.sub("", text))
         if not 0.0 <= seconds < MAX_SECONDS:
             raise ValueError(f"{cell!r:.80} must be a time in seconds, from 0 to {MAX_SECONDS:g}")
         return seconds
@@ -83,7 +83,7 @@ class Locale:
         text = cell.strip()
         if _is_date(text):
             return self.seconds(text)
-        number = self._number(text)
+        number = self.number(text)
         for least, most, zero, unit_s in _TIMESTAMP_SCALES:
             if least <= number < most:
                 return (number - zero) * unit_s
@@ -92,7 +92,8 @@ class Locale:
     def _is_decimal_mark(self, mark: str) -> bool:
         return mark == self._mark or (mark == "." and self._has_points)
 
-    def _number(self, cell: str) -> float:
+    def number(self, cell: str) -> float:
+        """Parse a finite number without a unit."""
         text = _SPACES.sub("", cell).replace("\u2212", "-")
         marks = [mark for mark, number in _NUMBER_BY_MARK.items() if number.fullmatch(text)]
         if len(marks) > 1 and _AMBIGUOUS.fullmatch(text):

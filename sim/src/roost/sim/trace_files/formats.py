@@ -16,12 +16,12 @@ from roost.sim.trace_files.archive import is_archive, read_archive
 from roost.sim.trace_files.cells import Locale, model_name
 from roost.sim.trace_files.conversations import parse_conversation
 from roost.sim.trace_files.json_fields import JsonFields, parse_line
+from roost.sim.trace_files.mooncake import NO_BLOCKS, read_requests
 from roost.sim.trace_files.table import CsvTable, UnreadableTrace, read_lines
 
 MINUTE_S: Final = 60.0
 PROMPT_TOKENS: Final = 200  # for formats without token counts
 OUTPUT_TOKENS: Final = 100
-MOONCAKE_BLOCK_TOKENS: Final = 512
 SAMPLE_ROWS: Final = 10_000  # from which the file's locale is inferred
 
 T = TypeVar("T")
@@ -158,22 +158,17 @@ def _azure_functions_2019(table: CsvTable, seed: int) -> Iterator[tuple[int, Tra
 
 def _json_entries(objects: Iterator[JsonFields], *, with_blocks: bool) -> Iterator[tuple[int, TraceEntry]]:
     """Parse conversations or Mooncake's requests. The first object shows which."""
-    has_conversations = False
-    for number, fields in enumerate(objects):
-        if number == 0 and not fields.has("input_length"):
-            has_conversations = fields.has("requests") or fields.has("block_size")
-        if has_conversations:
+    first = next(objects, None)
+    if first is None:
+        return
+    objects = chain([first], objects)
+    is_mooncake = first.has("input_length")
+    if not is_mooncake and (first.has("requests") or first.has("block_size")):
+        for number, fields in enumerate(objects):
             yield fields.line, parse_conversation(fields, number)
-        else:
-            yield fields.line, _mooncake(fields, with_blocks=with_blocks)
-
-
-def _mooncake(fields: JsonFields, *, with_blocks: bool) -> TraceRow | TracedRequest:
-    units_per_s = 1.0 if ":" in fields.text("timestamp") else 1000.0
-    arrival_s = fields.seconds("timestamp") / units_per_s
-    prompt_tokens = fields.count("input_length")
-    output_tokens = fields.count("output_length")
-    if not (with_blocks and fields.has("hash_ids")):
-        return TraceRow(arrival_s, "", prompt_tokens, output_tokens)
-    blocks = fields.blocks(prompt_tokens, MOONCAKE_BLOCK_TOKENS)
-    return TracedRequest("model", prompt_tokens, output_tokens, blocks, arrival_s)
+    else:
+        for line, request in read_requests(objects, with_blocks=with_blocks):
+            if request.blocks is NO_BLOCKS:
+                yield line, TraceRow(request.arrival_s, request.model, request.prompt_tokens, request.output_tokens)
+            else:
+                yield line, request._replace(model=request.model or "model")

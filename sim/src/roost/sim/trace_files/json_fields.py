@@ -43,6 +43,13 @@ class JsonFields:
     def seconds(self, name: str) -> float:
         return self.parsed(name, _LOCALE.seconds)
 
+    def number_or_none(self, name: str) -> float | None:
+        """Return the field's value, or None if it is missing or is not a plain number."""
+        try:
+            return _LOCALE.number(self.text(name))
+        except ValueError:
+            return None
+
     def parsed(self, name: str, parse: Callable[[str], T]) -> T:
         if not self.has(name):
             raise self.error(name, "is missing")

@@ -1,0 +1,82 @@
+"""JSON traces as other tools write them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from roost.sim import Simulation
+from roost.sim.traces import UnreadableTrace, read_prefix_trace, read_trace
+
+LENGTHS = {"input_length": 64, "output_length": 5}
+BAILIAN = {"chat_id": 1, "parent_chat_id": -1}
+
+
+def written(folder: Path, rows: Iterable[dict[str, Any]]) -> Path:
+    path = folder / "trace.jsonl"
+    path.write_text("\n".join(map(json.dumps, rows)))
+    return path
+
+
+def arrivals(folder: Path, times: Iterable[object], name: str = "timestamp", **fields: Any) -> list[float]:
+    path = written(folder, ({name: time, **LENGTHS, **fields} for time in times))
+    return [row.arrival_s for row in read_trace(path)]
+
+
+@pytest.mark.parametrize(
+    ("times", "fields"),
+    [
+        ([0, 1500], {}),
+        ([0.0001, 1500.0001], {}),
+        ([0.0, 1.5], BAILIAN),
+        ([0.0, 1500.0000000001], BAILIAN),
+        ([1_715_000_000_000, 1_715_000_001_500], {}),
+        ([1_715_000_000, 1_715_000_001.5], {}),
+        (["0 s", "1.5 s"], {}),
+        (["2024-05-10T10:00:00Z", "2024-05-10T10:00:01.5Z"], {}),
+    ],
+)
+def test_times_are_read_in_the_unit_that_the_file_shows(tmp_path: Path, times: list[object], fields: dict[str, int]) -> None:
+    assert arrivals(tmp_path, times, **fields) == pytest.approx([0.0, 1.5], abs=1e-6)
+
+
+@pytest.mark.parametrize("times", [[0] * 50, range(50), [0, 0, 0, 1], [5.25 * step for step in range(20_000)]], ids=range(4))
+def test_a_burst_or_a_long_busy_trace_stays_in_milliseconds(tmp_path: Path, times: list[float]) -> None:
+    assert arrivals(tmp_path, times) == [time / 1000 for time in times]
+
+
+@pytest.mark.parametrize("times", [[0, 0.4, 2.5], [step // 3 for step in range(300)], [1_715_000_000, 1_715_000_500]], ids=range(3))
+def test_times_that_fit_both_units_are_rejected_until_the_field_names_one(tmp_path: Path, times: list[float]) -> None:
+    with pytest.raises(UnreadableTrace, match="timestamp_s or timestamp_ms"):
+        arrivals(tmp_path, times)
+    span = times[-1] - times[0]
+    assert arrivals(tmp_path, times, "timestamp_s")[-1] == pytest.approx(span)
+    assert arrivals(tmp_path, times, "timestamp_ms")[-1] == pytest.approx(span / 1000)
+
+
+@pytest.mark.parametrize("time", [-1, 1_715_000_000_000_000, "soon", None])
+def test_an_impossible_time_is_rejected(tmp_path: Path, time: object) -> None:
+    with pytest.raises(UnreadableTrace) as caught:
+        arrivals(tmp_path, [0, time])
+    assert (caught.value.line, caught.value.column) == (2, "timestamp")
+
+
+def test_a_session_with_delays_is_rejected_with_a_remedy(tmp_path: Path) -> None:
+    rows = [{"session_id": "a", "timestamp": 0, **LENGTHS}, {"session_id": "a", "delay": 500, **LENGTHS}]
+    with pytest.raises(UnreadableTrace, match=r"line 2.*delay.*think_time"):
+        read_trace(written(tmp_path, rows))
+
+
+def test_a_row_names_its_model_and_block_size(tmp_path: Path) -> None:
+    row = {**LENGTHS, "model": "a", "block_size": 16}
+    ids = ([1, 2, 3, 4], [1, 2, 3, 9], None)
+    rows = [{**row, "timestamp": 60_000 * step, "hash_ids": each} for step, each in enumerate(ids)]
+    path = written(tmp_path, [*rows, {**LENGTHS, "timestamp": 200_000}])
+    assert [each.model for each in read_trace(path)] == ["a", "a", "a", ""]
+    trace = read_prefix_trace(path)
+    assert [each.model for each in trace.requests] == ["a", "a", "a", "model"]
+    assert Simulation(trace=trace).run().totals["cached_tokens"] == 48
