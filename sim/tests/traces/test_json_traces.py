@@ -80,3 +80,41 @@ def test_a_row_names_its_model_and_block_size(tmp_path: Path) -> None:
     trace = read_prefix_trace(path)
     assert [each.model for each in trace.requests] == ["a", "a", "a", "model"]
     assert Simulation(trace=trace).run().totals["cached_tokens"] == 48
+
+
+def test_roosts_own_columns_may_be_json_lines(tmp_path: Path) -> None:
+    row = {"arrival_s": 0.25, "model": "a", "prompt_tokens": 7, "output_tokens": 3}
+    assert read_trace(written(tmp_path, [row])) == [(0.25, "a", 7, 3, 0.0)]
+
+
+CONVERSATIONS = [{"block_size": 64, "requests": [{"model": name, "in": 64, "out": 5, "hash_ids": [1]}]} for name in "ab"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [json.dumps(CONVERSATIONS), json.dumps(CONVERSATIONS, indent=2), "\r\n".join(json.dumps(each, indent=2) for each in CONVERSATIONS)],
+    ids=range(3),
+)
+def test_an_array_or_indented_json_gives_the_same_trace(tmp_path: Path, text: str) -> None:
+    (tmp_path / "trace.json").write_text(text)
+    assert read_prefix_trace(tmp_path / "trace.json") == read_prefix_trace(written(tmp_path, CONVERSATIONS))
+
+
+@pytest.mark.parametrize(("rest", "line"), [("", 3), ("{}]", 4), ("7]", 4), ('{\n"a" 1}]', 5)])
+def test_an_error_in_an_array_names_its_line(tmp_path: Path, rest: str, line: int) -> None:
+    (tmp_path / "trace.json").write_text(f"\n[\n{json.dumps(CONVERSATIONS[0])},\n{rest}")
+    with pytest.raises(UnreadableTrace) as caught:
+        read_prefix_trace(tmp_path / "trace.json")
+    assert caught.value.line == line
+
+
+def test_a_folder_gives_the_conversations_of_its_visible_json_files(tmp_path: Path) -> None:
+    folder = tmp_path / "traces"
+    (folder / ".backup").mkdir(parents=True)
+    (folder / ".backup/a.json").write_text(json.dumps(CONVERSATIONS[0]))
+    (folder / "README.md").write_text("Two conversations")
+    with pytest.raises(UnreadableTrace):
+        read_prefix_trace(folder)
+    for name, conversation in zip("ab", CONVERSATIONS, strict=True):
+        (folder / f"{name}.json").write_text(json.dumps(conversation, indent=2))
+    assert read_prefix_trace(folder) == read_prefix_trace(written(tmp_path, CONVERSATIONS))

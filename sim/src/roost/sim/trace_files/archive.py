@@ -1,4 +1,4 @@
-"""Read the JSON files of a tar archive, without unpacking it to disk."""
+"""Read the JSON files of a folder, or of a tar archive without unpacking it to disk."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from roost.sim.trace_files.json_fields import JsonFields
+from roost.sim.trace_files.json_fields import MAX_DOCUMENT_BYTES, JsonFields
 from roost.sim.trace_files.table import UnreadableTrace
 
-MAX_MEMBER_BYTES: Final = 2**30
 _CORRUPT: Final = (tarfile.TarError, EOFError, OSError, zlib.error, lzma.LZMAError)
 
 
@@ -36,11 +35,23 @@ def read_archive(path: Path) -> Iterator[JsonFields]:
                 if content is None:
                     continue
                 place = Path(f"{path}:{member.name}")
-                if member.size > MAX_MEMBER_BYTES:
-                    raise UnreadableTrace(place, 1, f"is larger than {MAX_MEMBER_BYTES:,} bytes")
+                if member.size > MAX_DOCUMENT_BYTES:
+                    raise UnreadableTrace(place, 1, f"is larger than {MAX_DOCUMENT_BYTES:,} bytes")
                 yield _parse(place, content.read())
     except _CORRUPT as error:
         raise UnreadableTrace(path, 1, f"the archive is truncated or corrupt: {error}") from error
+
+
+def read_folder(path: Path) -> Iterator[JsonFields]:
+    """Yield the object of each .json file below a folder, by name. Hidden paths are skipped. Raises UnreadableTrace, OSError."""
+    found = [file for file in sorted(path.rglob("*")) if file.suffix.lower() == ".json" and not file.is_dir()]
+    files = [file for file in found if not any(part.startswith(".") for part in file.relative_to(path).parts)]
+    if not files:
+        raise UnreadableTrace(path, 1, "is a folder without .json files; name the trace's file")
+    for file in files:
+        if file.stat().st_size > MAX_DOCUMENT_BYTES:
+            raise UnreadableTrace(file, 1, f"is larger than {MAX_DOCUMENT_BYTES:,} bytes")
+        yield _parse(file, file.read_bytes())
 
 
 def _parse(place: Path, content: bytes) -> JsonFields:

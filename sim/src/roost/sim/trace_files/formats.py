@@ -12,10 +12,10 @@ from typing import Final, NamedTuple, TypeVar
 
 from roost.sim.prefix_trace import Subagents, TracedRequest
 from roost.sim.seeds import rng_for
-from roost.sim.trace_files.archive import is_archive, read_archive
+from roost.sim.trace_files.archive import is_archive, read_archive, read_folder
 from roost.sim.trace_files.cells import Locale, model_name
 from roost.sim.trace_files.conversations import parse_conversation
-from roost.sim.trace_files.json_fields import JsonFields, parse_line
+from roost.sim.trace_files.json_fields import JsonFields, parse_document, parse_line
 from roost.sim.trace_files.mooncake import NO_BLOCKS, read_requests
 from roost.sim.trace_files.table import CsvTable, UnreadableTrace, read_lines
 
@@ -106,8 +106,9 @@ _TEXT_COLUMNS: Final = frozenset({"model", "Model", "app", "func", "HashApp", "H
 
 def read_entries(path: Path, seed: int, *, with_blocks: bool) -> Generator[tuple[int, TraceEntry], None, None]:
     """Yield each entry with its line number, in file order. `with_blocks` reads Mooncake's ids. Raises UnreadableTrace, OSError."""
-    if is_archive(path):
-        yield from _json_entries(read_archive(path), with_blocks=with_blocks)
+    if path.is_dir() or is_archive(path):
+        files = read_folder(path) if path.is_dir() else read_archive(path)
+        yield from _json_entries(files, with_blocks=with_blocks)
         return
     with closing(read_lines(path)) as lines:
         head: list[str] = []
@@ -116,9 +117,7 @@ def read_entries(path: Path, seed: int, *, with_blocks: bool) -> Generator[tuple
             if not _is_blank_or_comment(line):
                 break
         if head and _JSON_START.match(head[-1]):
-            numbered = enumerate(chain(head, lines), 1)
-            objects = (parse_line(path, number, text) for number, text in numbered if not _is_blank_or_comment(text))
-            yield from _json_entries(objects, with_blocks=with_blocks)
+            yield from _json_entries(_json_objects(path, head, lines), with_blocks=with_blocks)
             return
         table = CsvTable(path, chain(head, lines), [*_ROW_FORMATS, _AZURE_FUNCTIONS_2019])
         if table.format == _AZURE_FUNCTIONS_2019:
@@ -156,8 +155,17 @@ def _azure_functions_2019(table: CsvTable, seed: int) -> Iterator[tuple[int, Tra
                 yield row.line, TraceRow((int(minute) - 1 + rng.random()) * MINUTE_S, name, PROMPT_TOKENS, OUTPUT_TOKENS)
 
 
+def _json_objects(path: Path, head: Sequence[str], lines: Iterator[str]) -> Iterator[JsonFields]:
+    """Parse JSON Lines, or a document if the last line of `head` opens an array or leaves an object open."""
+    opening = head[-1].strip()
+    if opening.startswith("[") or opening.endswith(("{", "[", ",")):
+        return parse_document(path, len(head), chain(head[-1:], lines))
+    numbered = enumerate(chain(head, lines), 1)
+    return (parse_line(path, number, text) for number, text in numbered if not _is_blank_or_comment(text))
+
+
 def _json_entries(objects: Iterator[JsonFields], *, with_blocks: bool) -> Iterator[tuple[int, TraceEntry]]:
-    """Parse conversations or Mooncake's requests. The first object shows which."""
+    """Parse conversations, Roost's own columns or Mooncake's requests. The first object shows which."""
     first = next(objects, None)
     if first is None:
         return
@@ -166,6 +174,10 @@ def _json_entries(objects: Iterator[JsonFields], *, with_blocks: bool) -> Iterat
     if not is_mooncake and (first.has("requests") or first.has("block_size")):
         for number, fields in enumerate(objects):
             yield fields.line, parse_conversation(fields, number)
+    elif not is_mooncake and first.has("arrival_s"):
+        for fields in objects:
+            model = fields.parsed("model", model_name)
+            yield fields.line, TraceRow(fields.seconds("arrival_s"), model, fields.count("prompt_tokens"), fields.count("output_tokens"))
     else:
         for line, request in read_requests(objects, with_blocks=with_blocks):
             if request.blocks is NO_BLOCKS:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import json
-from collections.abc import Callable, Mapping
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, TypeVar
@@ -15,6 +17,8 @@ from roost.sim.trace_files.table import UnreadableTrace, column_key
 T = TypeVar("T")
 
 MAX_BLOCKS: Final = 2**20  # of one prompt
+MAX_DOCUMENT_BYTES: Final = 2**30  # of a file that is parsed as a whole
+_NEXT_VALUE: Final = re.compile(r"[^\s,]")
 _LOCALE: Final = Locale(["0.5"])
 _key_of: Final = lru_cache(maxsize=256)(column_key)
 
@@ -93,12 +97,39 @@ def parse_line(path: Path, line: int, text: str) -> JsonFields:
     try:
         return JsonFields(path, line, json.loads(text))
     except (ValueError, AttributeError, RecursionError) as error:
-        hint = str(error)
-        if text.lstrip().startswith("["):
-            hint = "convert an array with jq -c '.[]'"
-        elif text.strip() == "{":
-            hint = "convert indented JSON with jq -c ."
-        raise UnreadableTrace(path, line, f"a JSON trace has one JSON object per line; {hint}") from error
+        raise UnreadableTrace(path, line, f"must be one JSON object, like each line of JSON Lines; {error}") from error
+
+
+def parse_document(path: Path, line: int, lines: Iterable[str]) -> Iterator[JsonFields]:
+    """Yield the objects of a JSON array or of indented JSON, whose `lines` start at `line`. Raises UnreadableTrace."""
+    text = _joined(path, lines)
+    is_array = text.startswith("[")
+    if is_array and not text.endswith("]"):
+        raise UnreadableTrace(path, line + text.count("\n"), "the JSON array does not end with ]; the file may be truncated")
+    text = text[1:-1] if is_array else text
+    first_line = line
+    decoder = json.JSONDecoder()
+    start = end = 0
+    while found := _NEXT_VALUE.search(text, end):
+        line += text.count("\n", start, found.start())
+        start = found.start()
+        try:
+            value, end = decoder.raw_decode(text, start)
+            fields = JsonFields(path, line, value)
+        except json.JSONDecodeError as error:
+            raise UnreadableTrace(path, first_line + error.lineno - 1, f"is not JSON: {error.msg}") from error
+        except (ValueError, AttributeError, RecursionError) as error:
+            raise UnreadableTrace(path, line, "must be a JSON object") from error
+        yield fields
+
+
+def _joined(path: Path, lines: Iterable[str]) -> str:
+    text = io.StringIO(newline=None)  # every line end becomes LF
+    for line in lines:
+        text.write(line)
+        if text.tell() > MAX_DOCUMENT_BYTES:
+            raise UnreadableTrace(path, 1, f"is larger than {MAX_DOCUMENT_BYTES:,} bytes; write it as JSON Lines")
+    return text.getvalue().strip()
 
 
 def _whole_number(value: object) -> int:
