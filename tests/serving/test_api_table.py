@@ -313,6 +313,13 @@ def test_vllm_counts_with_its_tokenizer_unless_that_would_ignore_a_field(client,
     assert servers["vllm"].received[-1].path == "/v1/chat/completions"
 
 
+def test_vllms_tokenizer_gets_earlier_reasoning_under_the_name_that_it_reads(client, servers):
+    client.count_tokens("instructed", [*HELLO, api.Message(role="assistant", content="Hi", reasoning="A greeting"), *HELLO])
+    received = servers["vllm"].received[-1]
+    assert received.path == "/tokenize"
+    assert [each.get("reasoning") for each in received.json["messages"]] == [None, None, "A greeting", None]
+
+
 def test_sglang_counts_with_its_tokenizer_unless_it_is_too_old_for_a_chat(client, servers, monkeypatch):
     assert client.count_tokens("sglang", HELLO, extra={"reasoning_effort": "low"}) == 9
     assert servers["sglang"].received[-1].path == "/tokenize"

@@ -43,7 +43,7 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
     if kind is ServerKind.SGLANG:  # it serves the highest first, as Roost does
         return {"priority": request.priority} if request.priority and request.route in (CHAT, COMPLETIONS) else {}
     if kind is not ServerKind.LLAMA_CPP:
-        return lowest_first_fields(request.priority) if kind is ServerKind.VLLM else {}
+        return {**lowest_first_fields(request.priority), **_counted_reasoning(request)} if kind is ServerKind.VLLM else {}
     route = request.route
     if route is RESPONSES or (route is MESSAGES and _loses_part_of_messages(request)):
         raise NotServedHere(f"llama.cpp supports only a part of {route.path}", f"forward to {CHAT.path}")
@@ -85,6 +85,17 @@ def _can_count(request: UpstreamBody, kind: ServerKind) -> bool:
         return kind in (ServerKind.LLAMA_CPP, ServerKind.SGLANG)  # SGLang's applies every field of a chat, or rejects the chat
     is_uncounted = any(request.field(name, object) for name in _UNCOUNTED_FIELDS)
     return not is_uncounted and request.field("tool_choice", object) in (None, "auto")
+
+
+def _counted_reasoning(request: UpstreamBody) -> Mapping[str, object]:
+    """Give earlier reasoning the name that vLLM's tokenizer route reads. Only its chat route also accepts `reasoning_content`."""
+    if not request.is_count or b'"reasoning_content"' not in request.http.body:
+        return {}
+    messages = request.field("messages", list) or []
+    for message in messages:
+        if isinstance(message, dict) and message.get("reasoning_content") and not message.get("reasoning"):
+            message["reasoning"] = message["reasoning_content"]
+    return {"messages": messages} if messages else {}
 
 
 def _history_fields(request: UpstreamBody) -> Mapping[str, object]:
