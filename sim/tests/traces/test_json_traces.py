@@ -85,6 +85,9 @@ def test_a_row_names_its_model_and_block_size(tmp_path: Path) -> None:
 def test_roosts_own_columns_may_be_json_lines(tmp_path: Path) -> None:
     row = {"arrival_s": 0.25, "model": "a", "prompt_tokens": 7, "output_tokens": 3}
     assert read_trace(written(tmp_path, [row])) == [(0.25, "a", 7, 3, 0.0)]
+    with pytest.raises(UnreadableTrace) as caught:
+        read_trace(written(tmp_path, [{**row, "arrival_s": None}]))
+    assert caught.value.column == "arrival_s"
 
 
 CONVERSATIONS = [{"block_size": 64, "requests": [{"model": name, "in": 64, "out": 5, "hash_ids": [1]}]} for name in "ab"]

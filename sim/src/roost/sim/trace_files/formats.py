@@ -174,7 +174,7 @@ def _json_entries(objects: Iterator[JsonFields], *, with_blocks: bool) -> Iterat
     if not is_mooncake and (first.has("requests") or first.has("block_size")):
         for number, fields in enumerate(objects):
             yield fields.line, parse_conversation(fields, number)
-    elif not is_mooncake and first.has("arrival_s"):
+    elif not is_mooncake and (first.has("arrival_s") or first.has("prompt_tokens")):
         for fields in objects:
             model = fields.parsed("model", model_name)
             yield fields.line, TraceRow(fields.seconds("arrival_s"), model, fields.count("prompt_tokens"), fields.count("output_tokens"))
