@@ -9,7 +9,7 @@
 #
 # SERVICE is a package extra (client uses `cli`), and EXTRAS lists more, comma-separated. Every service gets `traces`, and the coordinator `cli`.
 # The `demo` extra contains model weights under the Gemma terms of use: never publish an image built with it.
-# GPU=cuda gives a worker the CUDA build of llama.cpp, for NVIDIA GPUs; see docs/gpus.md.
+# GPU=cuda gives a worker the CUDA build of llama.cpp, for NVIDIA GPUs; see docs/models/gpus.md.
 # COMPILED=true compiles the core modules to C, which takes about 5 minutes. Releases do so for the coordinator, gateway and gossip images.
 # No cache mounts or syntax frontend are used, so both BuildKit and the legacy builder work.
 ARG SERVICE=coordinator

@@ -1,4 +1,4 @@
-# Moves the cluster of the file before it to this machine's NVIDIA GPUs. Needs the NVIDIA Container Toolkit and driver 570; see docs/gpus.md.
+# Moves the cluster of the file before it to this machine's NVIDIA GPUs. Needs the NVIDIA Container Toolkit and driver 570; see docs/deploy/compose.md.
 # docker-compose.nvidia.yml is the default cluster with this file.
 #
 #     docker compose -f docker-compose.yml -f docker-compose.gpu.yml up --build --detach --wait

@@ -3,7 +3,7 @@
 #     docker compose -f docker-compose.init.yml up --detach --wait
 #     docker compose -f docker-compose.init.yml exec enrolment roost join-token create
 #
-# See docs/compose.md. All other settings come from docker-compose.yml.
+# See docs/deploy/machines.md. All other settings come from docker-compose.yml.
 name: roost
 
 include:

@@ -3,7 +3,7 @@
 #
 #     docker compose -f docker-compose.join.yml up --detach --wait
 #
-# See docs/compose.md. All other settings come from docker-compose.yml.
+# See docs/deploy/machines.md. All other settings come from docker-compose.yml.
 name: roost-join
 
 include:

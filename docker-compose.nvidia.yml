@@ -2,7 +2,7 @@
 #
 #     COMPOSE_FILE=docker-compose.nvidia.yml
 #
-# See docs/gpus.md. All other settings come from docker-compose.yml.
+# See docs/deploy/compose.md. All other settings come from docker-compose.yml.
 name: roost
 
 include:

@@ -3,7 +3,7 @@
 #     docker compose -f docker-compose.secure.yml up --build --detach --wait
 #     docker compose -f docker-compose.secure.yml cp certificates:/issued/user/. certs     # your client credentials
 #
-# See docs/security.md for the next steps. All other settings come from docker-compose.yml.
+# See docs/operate/security.md for the next steps. All other settings come from docker-compose.yml.
 name: roost
 
 include:

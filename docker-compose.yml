@@ -1,4 +1,4 @@
-# A complete cluster on one machine: `docker compose up`. See .env.example for its settings, and docs/compose.md.
+# A complete cluster on one machine: `docker compose up`. See .env.example for its settings, and docs/deploy/compose.md.
 # The images' tag is the version, so `up` builds them again after an upgrade.
 name: roost
 
@@ -42,7 +42,7 @@ x-cli: &cli # for `docker compose exec SERVICE roost ...`
 x-worker-environment: &worker-environment
   <<: *cli
   ROOST_WORKER_COORDINATOR_HOST: coordinator
-  ROOST_WORKER_INSECURE: "true" # lets other workers fetch KV caches; see docs/security.md
+  ROOST_WORKER_INSECURE: "true" # lets other workers fetch KV caches; see docs/operate/security.md
   ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-shared} # through a ledger on the models volume
   ROOST_WORKER_MODELS: &models ${ROOST_WORKER_MODELS:-${ROOST_CATALOGUE:-/etc/roost/models.toml}}
   ROOST_WORKER_MODEL_FOLDERS: /my-models${ROOST_WORKER_MODEL_FOLDERS:+:}${ROOST_WORKER_MODEL_FOLDERS:-}
@@ -74,7 +74,7 @@ x-sidecar: &sidecar
   volumes: [*folder]
 
 x-sidecar-environment: &sidecar-environment
-  ROOST_GOSSIP_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
+  ROOST_GOSSIP_INSECURE: "true" # trusts this private network and this machine; see docs/operate/security.md
   ROOST_GOSSIP_MODELS: ${ROOST_GOSSIP_MODELS:-${ROOST_CATALOGUE:-/etc/roost/models.toml}}
   ROOST_GOSSIP_SEEDS: sidecar-1:7946,sidecar-${ROOST_WORKERS:-3}:7946
 

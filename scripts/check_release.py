@@ -44,7 +44,7 @@ def problems(candidate: Candidate) -> Iterator[str]:
     yield from _changelog_problems(candidate)
     for folder, version in candidate.experiments.items():
         if version != candidate.version:
-            yield f"{folder} is from {version or 'an earlier version'}: run the command that its report.md names, and update docs/modes.md"
+            yield f"{folder} is from {version or 'an earlier version'}: run the command in its report.md, and update the modes' page"
     if candidate.changes:
         yield f"the working tree has changes, such as {candidate.changes[0]!r}: commit or stash {len(candidate.changes)} file(s)"
 

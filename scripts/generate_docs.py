@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 from command_pages import commands_markdown, manual_page
+from moved_pages import MOVED, moved_page
 from prometheus_client import CollectorRegistry
 from prometheus_client.metrics import MetricWrapperBase
 
@@ -125,10 +126,10 @@ def parts() -> dict[str, str]:
 def main() -> int:
     generated = parts()
     stale = []
-    for path in (MANUAL, *sorted(DOCS.glob("*.md"))):
-        before = path.read_text()
-        is_manual = path == MANUAL
-        after = manual_page() if is_manual else PART.sub(lambda found: f"{found[1]}{generated[found['name']]}\n{found[3]}", before)
+    whole_files = {MANUAL: manual_page(), **{DOCS / name: moved_page(name) for name in MOVED}}
+    for path in sorted({*whole_files, *DOCS.glob("*/*.md")}):
+        before = path.read_text() if path.exists() else ""
+        after = whole_files.get(path) or PART.sub(lambda found: f"{found[1]}{generated[found['name']]}\n{found[3]}", before)
         if before != after and "--check" in sys.argv:
             stale.append(path.name)
         elif before != after:

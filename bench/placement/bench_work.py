@@ -4,7 +4,7 @@
     python bench/placement/bench_work.py TRACES --parts agents,empty
 
 TRACES is a folder with claude_code_sessions.jsonl.gz, mooncake_conversation.jsonl.gz and mooncake_synthetic.jsonl.gz; see
-docs/simulator.md. Each part draws its clusters from the seed, and prints the geometric mean and the worst of their ratios:
+docs/internals/simulator.md. Each part draws its clusters from the seed, and prints the geometric mean and the worst of their ratios:
 
 - `agents`: the mean step against LMetric's rule, with the model loaded everywhere.
 - `table`: 32 agents on 8 workers; the prefill over a perfect cache's.

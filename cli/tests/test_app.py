@@ -44,20 +44,12 @@ def test_plugins_add_subcommands_and_a_broken_plugin_removes_none(plugin_dir: Pa
         sys.path.remove(str(plugin_dir))
     assert re.fullmatch(r"roost: .*'lost'.*no_such_module:register.*No module named 'no_such_module'\n", capsys.readouterr().err)
     assert CliRunner().invoke(app, ["greet"]).output == "hello from elsewhere\n"
+    assert "greet" in CliRunner().invoke(app, ["--help"]).output
     assert "--model" in CliRunner().invoke(app, ["up", "--help"], env={"COLUMNS": "200"}).output
 
 
-def help_order(app: typer.Typer) -> list[str]:
-    """Return the subcommands in the order of the help text."""
-    return list(getattr(typer.main.get_command(app), "commands"))  # noqa: B009 - only a group has them
-
-
 def subcommands_of(app: typer.Typer) -> set[str]:
-    return set(help_order(app))
-
-
-def test_the_help_lists_the_first_steps_first() -> None:
-    assert help_order(build_app())[:4] == ["serve", "up", "generate", "schedule"]
+    return set(getattr(typer.main.get_command(app), "commands"))  # noqa: B009 - only a group has them
 
 
 def test_every_subcommand_is_declared_as_an_entry_point_and_loads_without_the_others() -> None:

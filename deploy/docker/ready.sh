@@ -50,7 +50,7 @@ case $(echo "$KEYS" | tr '[:upper:]' '[:lower:]') in
   if [ -n "${HAS_DATABASE-true}" ]; then
     echo "Callers need a key: docker compose exec gateway roost api-keys create NAME"
   else
-    echo "Warning: callers need a key, but this cluster has no database to make one in. See docs/compose.md."
+    echo "Warning: callers need a key, but this cluster has no database to make one in. See docs/deploy/compose.md."
   fi
   if [ -z "${ROOST_TRUSTED_NETWORK:-}" ]; then # podman-compose does not follow nested `extends`
     echo "Warning: containers that you add can bypass the keys, because this Compose tool set up no private network. Use Docker Compose."

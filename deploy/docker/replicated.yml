@@ -44,7 +44,7 @@ x-coordinator: &coordinator
     - deploy/docker/settings/coordinator.env
     - {path: "deploy/docker/settings/${OTEL_EXPORTER_OTLP_ENDPOINT:+proxy}.env", required: false}
   environment: &coordinator-environment
-    ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
+    ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/operate/security.md
     ROOST_COORDINATOR_ETCD: ${ROOST_COORDINATOR_ETCD:-etcd-1:2379,etcd-2:2379,etcd-3:2379}
     ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-${ROOST_COORDINATOR_DATABASE:-}} # a postgresql:// URL; without one, the API cannot add models or keys
     ROOST_COORDINATOR_MODELS: ${ROOST_COORDINATOR_MODELS:-${ROOST_CATALOGUE:-/etc/roost/models.toml}}

@@ -22,52 +22,63 @@ validation:
   links: {anchors: warn, unrecognized_links: warn}
 nav:
   - Roost: README.md
-  - Guides:
-      - Install: docs/install.md
-      - Quickstart: docs/quickstart.md
-      - A folder of GGUF files: docs/guides/gguf.md
-      - vLLM on GPUs: docs/guides/vllm.md
-      - Coding agents and Open WebUI: docs/guides/agents.md
-      - A cluster for a team: docs/cluster.md
-      - From Ollama or llama-swap: docs/guides/moving.md
-      - A hub model on a desktop GPU: docs/guides/desktop-gpu.md
-      - Evaluations and batches: docs/guides/background.md
-      - Slow requests: docs/guides/slow-requests.md
-      - Alerts: docs/dashboards.md
-      - gRPC: docs/grpc.md
-      - HTTP API: docs/http-api.md
-      - Clients: docs/clients.md
-      - Docker Compose: docs/compose.md
-      - Deployment and Kubernetes: docs/deployment.md
-      - Operations: docs/operations.md
-      - Upgrading: docs/upgrading.md
+  - Manual: docs/README.md
+  - Start:
+      - Install: docs/start/install.md
+      - First request: docs/start/first-request.md
+  - Deploy:
+      - One machine: docs/deploy/one-machine.md
+      - Docker Compose: docs/deploy/compose.md
+      - Several machines: docs/deploy/machines.md
+      - Kubernetes: docs/deploy/kubernetes.md
+  - Call:
+      - gRPC: docs/call/grpc.md
+      - OpenAI's API: docs/call/http.md
+      - Coding agents: docs/call/agents.md
+      - Batches: docs/call/batches.md
+      - Proxies: docs/call/proxies.md
+  - Models:
+      - Add and change: docs/models/add.md
+      - From Ollama, LM Studio or llama-swap: docs/models/moving.md
+      - Memory and context: docs/models/memory.md
+      - GPUs: docs/models/gpus.md
+      - vLLM and SGLang: docs/models/vllm.md
+      - Other servers: docs/models/servers.md
+      - LoRA adapters: docs/models/adapters.md
+      - Files: docs/models/files.md
+  - Operate:
+      - Keys and usage: docs/operate/keys.md
+      - Security: docs/operate/security.md
+      - Monitoring: docs/operate/monitoring.md
+      - Alerts and remedies: docs/operate/alerts.md
+      - Slow requests: docs/operate/slow-requests.md
+      - Restarts: docs/operate/restarts.md
+      - The database: docs/operate/database.md
+      - Upgrading: docs/operate/upgrading.md
   - Concepts:
-      - Overview: docs/concepts.md
-      - Choosing a mode: docs/modes.md
-      - Scheduling: docs/scheduling.md
-      - Models: docs/models.md
-      - llama.cpp: docs/llama-cpp.md
-      - Model servers: docs/servers.md
-      - GPUs: docs/gpus.md
-      - Model files: docs/storage.md
-      - LoRA adapters: docs/adapters.md
-      - Conversations: docs/conversations.md
-      - Managing models and keys: docs/managing.md
-      - Usage and history: docs/usage.md
-      - Failover: docs/failover.md
-      - Security: docs/security.md
-      - Gossip: docs/gossip.md
-      - Simulator and experiments: docs/simulator.md
-      - Architecture: docs/architecture.md
+      - Overview: docs/concepts/overview.md
+      - Scheduling: docs/concepts/scheduling.md
+      - Conversations: docs/concepts/conversations.md
+      - Failover: docs/concepts/failover.md
+      - Central or gossip: docs/concepts/modes.md
   - Reference:
-      - Commands: docs/commands.md
-      - Configuration: docs/configuration.md
-      - Model settings: docs/model-settings.md
-      - Engine options: docs/options.md
-      - vLLM and SGLang: docs/vllm.md
-      - HTTP reference: docs/http-reference.md
-      - gRPC API: docs/api.md
-      - Metrics: docs/metrics.md
-      - Benchmarks: docs/benchmarks.md
+      - Commands: docs/reference/commands.md
+      - Flags and variables: docs/reference/configuration.md
+      - Compose: docs/reference/compose.md
+      - Model settings: docs/reference/model-settings.md
+      - Engine options: docs/reference/options.md
+      - llama.cpp: docs/reference/llama-cpp.md
+      - HTTP: docs/reference/http.md
+      - gRPC: docs/reference/grpc.md
+      - Triton and Envoy: docs/reference/integrations.md
+      - Metrics: docs/reference/metrics.md
+      - Limits: docs/reference/limits.md
+      - Benchmarks: docs/reference/benchmarks.md
+  - Internals:
+      - Architecture: docs/internals/architecture.md
+      - Scheduling rules: docs/internals/rules.md
+      - Gossip: docs/internals/gossip.md
+      - Simulator: docs/internals/simulator.md
+      - What is public: docs/internals/compatibility.md
   - Changelog: CHANGELOG.md
   - Contributing: CONTRIBUTING.md

@@ -109,7 +109,7 @@ PROMPTS: Final = Row(
         Panel(
             "Prompt cache misses by reason",
             "Requests per second that computed tokens again, on llama.cpp. changed: the client has changed an earlier part of its prompt. "
-            "docs/conversations.md explains the others.",
+            "docs/concepts/conversations.md explains the others.",
             "reqps",
             (Query(nonzero_rate("roost_prompt_cache_misses_total", "model", "reason", filters=MODEL_FILTERS), "{{model}} {{reason}}"),),
             is_stacked=True,

@@ -52,7 +52,7 @@ _QUERIES: Final = (
 )
 PROBLEMS: Final = Panel(
     "Problems",
-    "What is wrong now, or has failed in the last 2 minutes. Restarts stay for 10. docs/dashboards.md says what to do.",
+    "What is wrong now, or has failed in the last 2 minutes. Restarts stay for 10. docs/operate/alerts.md says what to do.",
     "short",
     (Query(" or ".join(_QUERIES), "{{problem}}"),),
     PanelKind.TABLE,

@@ -34,7 +34,7 @@ ERRORS: Final = Row(
         ),
         Panel(
             "Failed requests by reason",
-            "The error that the client got. docs/api.md explains each.",
+            "The error that the client got. docs/reference/grpc.md explains each.",
             "reqps",
             (Query(nonzero_rate("roost_gateway_requests_total", "result", where=FAILED), "{{result}}"),),
             is_stacked=True,

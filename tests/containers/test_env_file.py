@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.containers, pytest.mark.xdist_group("compose"), pytest
 GPU = "docker-compose.gpu.yml"
 every_cluster = pytest.mark.parametrize("spec", [HYBRID, GOSSIP, REPLICATED, SECURE, INIT, JOIN], ids=lambda spec: spec.file)
 with_and_without_gpu = pytest.mark.parametrize("more", [(), (GPU,)], ids=["cpu", "gpu"])
-DOCUMENTED = set(re.findall(r"\| `(ROOST_\w+)` \|", (WORKSPACE / "docs/configuration.md").read_text()))
+DOCUMENTED = set(re.findall(r"\| `(ROOST_\w+)` \|", (WORKSPACE / "docs/reference/configuration.md").read_text()))
 SERVICES = {"COORDINATOR": r"coordinator(-\d)?", "GATEWAY": "gateway", "GOSSIP": r"sidecar-\d", "WORKER": r"worker(-\d)?"}
 
 

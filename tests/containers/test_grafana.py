@@ -189,7 +189,7 @@ def test_a_panels_id_keeps_its_meaning() -> None:
 
 def test_the_guide_names_only_panels_that_exist() -> None:
     titles = {each["title"] for path in (*DASHBOARDS, REMEDIES) for each in (read(path), *panels(read(path)))}
-    named = set(re.findall(r"\*\*([A-Z].*?)\*\*", (WORKSPACE / "docs/dashboards.md").read_text()))
+    named = set(re.findall(r"\*\*([A-Z].*?)\*\*", (WORKSPACE / "docs/operate/alerts.md").read_text()))
     assert len(named) > 10
     assert named <= titles
 

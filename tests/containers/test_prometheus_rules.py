@@ -78,7 +78,7 @@ def test_every_alert_links_to_an_existing_section() -> None:
 
 def test_the_guide_names_every_alert() -> None:
     declared = set(re.findall(r"- alert: (\w+)", text_of("rules/*.rules.yml")))
-    assert set(re.findall(r"`(Roost\w+)`", (WORKSPACE / "docs/dashboards.md").read_text())) == declared
+    assert set(re.findall(r"`(Roost\w+)`", (WORKSPACE / "docs/operate/alerts.md").read_text())) == declared
 
 
 def test_every_recording_rule_is_tested_with_a_value() -> None:

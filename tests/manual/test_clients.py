@@ -1,4 +1,4 @@
-"""Run every example of docs/clients.md against a gateway, changing only the ports."""
+"""Run the manual's examples for HTTP clients and proxies against a gateway, changing only the ports."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, await_port, clean_environment
 from unique_ports import free_port
 
+from roost.client import Client
 from roost.v1 import inference_pb2, inference_pb2_grpc
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("clients")]
@@ -27,7 +28,7 @@ size = "10MB"
 options = { tier = "nvme-pcie4", profile = "small-l40s", time_scale = 0.01 }
 """
 SIMULATED_MARKER = "[simulated]"
-ELSEWHERE = {"endpoint-picker.yaml"}  # tests/serving/test_envoy_endpoint_picker.py
+ELSEWHERE = {"endpoint-picker.yaml", "media.py"}  # tests/serving/test_envoy_endpoint_picker.py, and test_grpc_guide.py
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,7 @@ class Workspace:
 
     folder: Path
     envoy_port: int
+    ports: dict[str, int]
 
     def run(self, *command: str) -> str:
         """Run a command, assert that it succeeds and return its output."""
@@ -64,20 +66,20 @@ def workspace(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -
     http_port, port, envoy_port = free_port(), free_port(), free_port()
     ports = {"8080": http_port, "9080": port, "9000": cluster.port, "10000": envoy_port}
     for name in EXAMPLES.keys() - ELSEWHERE:
-        (folder / name).write_text(example(name, ports))
+        (folder / name).write_text(example(name, ports | {"10001": free_port()}))
     flags = ["--http-port", str(http_port), "--port", str(port), "--metrics-port", "0", "--cluster", cluster.address]
     with (folder / "gateway.log").open("wb") as log:
         gateway = subprocess.Popen([sys.executable, "-m", "roost.gateway", *flags], stdout=log, stderr=log, env=clean_environment())
     try:
         await_port(port, gateway)
-        yield Workspace(folder, envoy_port)
+        yield Workspace(folder, envoy_port, ports)
     finally:
         gateway.terminate()
         assert gateway.wait() == 0, (folder / "gateway.log").read_text()
 
 
 def test_every_example_is_run_here() -> None:
-    assert set(EXAMPLES) - ELSEWHERE == {"curl", "openai.py", "triton.py", "envoy.yaml"}
+    assert set(EXAMPLES) - ELSEWHERE == {"curl", "openai.py", "triton.py", "envoy.yaml", "nginx.conf"}
 
 
 def test_the_curl_example_streams_a_completion(workspace: Workspace) -> None:
@@ -115,3 +117,22 @@ def test_envoy_proxies_http_and_grpc(workspace: Workspace) -> None:
     finally:
         envoy.terminate()
         envoy.wait()
+
+
+def test_nginx_proxies_a_large_request_and_a_stream_over_http_and_grpc(workspace: Workspace) -> None:
+    need("nginx")
+    http_port, grpc_port = free_port(), free_port()
+    servers = example("nginx.conf", workspace.ports | {"10000": http_port, "10001": grpc_port})
+    temporary = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    configuration = workspace.folder / "whole.conf"
+    configuration.write_text(f"daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off; {temporary} {servers} }}")
+    with subprocess.Popen(["nginx", "-p", workspace.folder, "-c", configuration, "-e", "stderr"]) as nginx:
+        try:
+            await_port(grpc_port, nginx)
+            with openai.OpenAI(base_url=f"http://127.0.0.1:{http_port}/v1", api_key="any") as client:
+                stream = client.completions.create(model="smollm2-135m-instruct", prompt="x", stream=True, user="u" * 2_000_000)
+                assert SIMULATED_MARKER in "".join(chunk.choices[0].text for chunk in stream)
+            with Client(f"127.0.0.1:{grpc_port}") as roost:
+                assert SIMULATED_MARKER in roost.chat("smollm2-135m-instruct", "x", max_tokens=4).message.content
+        finally:
+            nginx.terminate()

@@ -18,14 +18,10 @@ import pytest
 from _pytest.mark import ParameterSet
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, clean_environment
-from tiny_gguf import write_tiny_gguf
+from manual_pages import OTHERS
 from unique_ports import free_port, free_ports
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("document commands")]
-ROOT = Path(__file__).parents[2]
-# By the other tests of this folder, test_join_in_namespaces.py and tests/containers.
-TESTED_ELSEWHERE = ("clients.md", "grpc.md", "cluster.md", "quickstart.md", "upgrading.md", "models.md", "http-api.md", "compose.md")
-DOCUMENTS = sorted(path for path in (ROOT / "docs").glob("*.md") if path.name not in TESTED_ELSEWHERE)
 SHELL_LANGUAGES = ("", "sh", "bash", "console")
 FIRST_WORDS = ("roost", ".venv/bin/roost", "grpcurl", "docker", "make", "export", "curl", "helm", "kubectl")
 CATALOGUE = "".join(
@@ -36,14 +32,12 @@ source = "published"
 size = "10MB"
 options = {{ tier = "nvme-pcie4", profile = "small-l40s", time_scale = 0.01 }}
 """
-    for name in ("smollm2-135m-instruct", "smollm2-135m", "gemma-3-270m", "gemma-3-270m-q4_0", "llama-7b", "my-model")
+    for name in ("smollm2-135m-instruct", "smollm2-135m", "gemma-3-270m", "gemma-3-270m-q4_0", "llama-7b", "my-model", "mine")
 )
 TRACE = "req_id,arrival_s,model,prompt_tokens,output_tokens\n" + "".join(
     f"{number},{number / 4:.3f},model-{number % 7:02},{20 + number % 30},{10 + number % 90}\n" for number in range(800)
 )
 DOCKER = "needs Docker: tests/containers run the stack, its images and its rules"
-REPLICATED = "needs etcd and several machines: test_replicated runs these flags"
-KUBERNETES = "needs Kubernetes: tests/kubernetes installs the manifests on an API server without nodes"
 GPU = "needs a GPU: cli/tests/test_gpus.py runs it on stand-in GPUs"
 SECURED = "needs a cluster that requires certificates: test_security"
 RECORDED = "needs a gateway's records: tests/managing/test_usage.py"
@@ -52,31 +46,11 @@ SKIPPED = {
     "roost database backup move.backup --offline": POSTGRESQL,
     "roost database restore move.backup --database postgresql://roost:PASSWORD@HOST/roost --yes": POSTGRESQL,
     "roost init --database postgresql://roost:PASSWORD@HOST/roost": POSTGRESQL,
-    "docker compose -f docker-compose.secure.yml -f docker-compose.gpu.yml up --build --detach --wait": DOCKER,
     "roost pull hf:acme/chat-GGUF:Q4_K_M": "needs a hub with two revisions: the tests of `roost pull` have a stand-in",
     "roost doctor --gpu": GPU,
     "roost doctor --gpu --models models.toml --model chat": GPU,
-    "roost serve examples/gpu.toml": GPU,
     "docker compose -f docker-compose.secure.yml up --build --detach --wait": DOCKER,
     "docker compose -f docker-compose.secure.yml cp certificates:/issued/user/. certs": DOCKER,
-    "export ROOST_TLS_AUTHORITY=certs/authority.pem ROOST_TLS_CERTIFICATE=certs/client.pem ROOST_TLS_KEY=certs/client.key": DOCKER,
-    'roost generate smollm2-135m-instruct "Once upon a time" --max-tokens 8': SECURED,
-    "docker build --build-arg SERVICE=coordinator --tag roost-coordinator .": DOCKER,
-    "docker build --build-arg SERVICE=worker --build-arg EXTRAS=llamacpp --tag roost-worker .": DOCKER,
-    "docker build --build-arg SERVICE=gossip --tag roost-gossip .": DOCKER,
-    "docker build --build-arg SERVICE=gateway --tag roost-gateway .": DOCKER,
-    "docker build --build-arg SERVICE=client --tag roost-client .": DOCKER,
-    "helm install roost deploy/kubernetes/chart --namespace roost --create-namespace --set images.registry=registry.example.com/ "
-    "--set images.tag=1": KUBERNETES,
-    "kubectl --namespace roost port-forward service/roost-gateway 8080": KUBERNETES,
-    "curl http://127.0.0.1:8080/v1/models": KUBERNETES,
-    "kubectl create namespace roost": KUBERNETES,
-    "roost coordinator --port 9000 --etcd 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379": REPLICATED,
-    "roost worker --coordinator-host gpu-0 --further-coordinators gpu-1:9000,gpu-2:9000": REPLICATED,
-    "kubectl apply --kustomize deploy/kubernetes/overlays/one-machine": KUBERNETES,
-    "grpcurl -plaintext 127.0.0.1:9000 list": "needs grpcurl: test_reflection makes the same calls",
-    'grpcurl -plaintext -d \'{"request_id": "r1", "model_required": "smollm2-135m-instruct", "priority": 5}\' 127.0.0.1:9000 '
-    "roost.v1.Scheduler/Schedule": "as above",
     "roost load smollm2-135m-instruct --tls-certificate certs/operator.pem --tls-key certs/operator.key "
     "--tls-authority certs/authority.pem": SECURED,
     "roost load smollm2-135m-instruct --tls-authority certs/authority.pem --token-file ada.token": SECURED,
@@ -92,12 +66,13 @@ SKIPPED = {
 
 def commands_of(text: str) -> list[str]:
     """Extract the commands of a page's shell blocks, dropping comments and joining continued lines."""
+    text = re.sub(r"<!-- on: .*?^```$", "", text, flags=re.DOTALL | re.MULTILINE)  # see test_several_hosts.py
     blocks = [block for kind, block in re.findall(r"^```(\S*)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE) if kind in SHELL_LANGUAGES]
     lines = [line.split("  #")[0].strip() for block in blocks for line in re.sub(r"\\\n\s*", "", block).splitlines()]
     return [line.removeprefix("$ ") for line in lines if line.removeprefix("$ ").split(" ")[0] in FIRST_WORDS]
 
 
-COMMANDS = [(path.name, command) for path in DOCUMENTS for command in commands_of(path.read_text("utf-8"))]
+COMMANDS = [(path.name, command) for path in OTHERS for command in commands_of(path.read_text("utf-8"))]
 RUNNABLE = [(name, command) for name, command in COMMANDS if command not in SKIPPED]
 LONG = "simulator.md"  # its simulations are slow
 SERVERS = [command for _, command in RUNNABLE if re.match(r"(\.venv/bin/)?roost (serve|up|gossip|worker|coordinator)\b", command)]
@@ -125,14 +100,12 @@ class Workspace:
     def fill_in(self, command: str) -> str:
         """Replace the command's example addresses and IDs with those of this cluster."""
         command = re.sub(r"^(\.venv/bin/)?roost ", f"{sys.executable} -m roost.cli ", command)
-        command = command.replace("127.0.0.1:9000", self.cluster.address).replace("10.0.0.1:7846", self.sidecar)
+        command = command.replace("127.0.0.1:9000", self.cluster.address)
         command = command.replace("OLD_KEY_ID", "$(tail -1 ids)").replace("KEY_ID", "$(head -1 ids)").replace("REQUEST_ID", "mine")
-        # A documented peer must not be whatever listens on this machine's default ports.
-        command = re.sub(r"(--seeds|--sidecar) \S+", lambda found: f"{found[1]} 127.0.0.1:{free_port()}", command)
         if "simulate" in command:  # a shorter run shows as well that the command works
             command = re.sub(r" --duration \d+", "", command) + (" --duration 45" if "--restart" in command else " --duration 10")
-        command = command.replace("127.0.0.1:11434", f"127.0.0.1:{free_port()}")
-        return command.replace("10.0.0.1", "127.0.0.1").replace("10.0.0.2", "127.0.0.1")
+        assert "10.0.0." not in command, "distinct hosts must stay distinct; mark the block with `<!-- on: ADDRESS -->`"
+        return command
 
     def environment(self, command: str) -> dict[str, str]:
         needs_sidecar = re.search(r"roost (keys|members)", command)
@@ -160,9 +133,6 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workspace]:
     models = folder / "models.toml"
     models.write_text(CATALOGUE)
     (folder / "arena27_trace.csv").write_text(TRACE)
-    (folder / "gossip.key").write_text("MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n")
-    (folder / "gossip.key").chmod(0o600)
-    write_tiny_gguf(folder / "mine.gguf")
     cluster = LocalCluster(folder, models, coordinator_args=("--database", str(folder / "roost.db")))
     addresses: list[str] = []
     try:
@@ -257,7 +227,7 @@ def test_the_skip_list_names_only_documented_commands() -> None:
 
 PROGRAMS = [
     (path.name, program)
-    for path in DOCUMENTS
+    for path in OTHERS
     for program in re.findall(r"^```python\n(.*?)^```", path.read_text("utf-8"), re.DOTALL | re.MULTILINE)
 ]
 

@@ -26,15 +26,13 @@ from unique_ports import GATEWAY_GRPC_OFFSET, free_gateway_port, free_port, free
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-PAGES = (ROOT / "README.md").read_text("utf-8") + (ROOT / "docs/quickstart.md").read_text("utf-8")
+PAGES = (ROOT / "README.md").read_text("utf-8") + (ROOT / "docs/start/first-request.md").read_text("utf-8")
 COMMANDS = [line for block in re.findall(r"^```sh\n(.*?)^```", PAGES, re.DOTALL | re.MULTILINE) for line in block.splitlines() if line]
 INSTALL = 'uv tool install ".[all]"'  # test_distribution.py installs Roost as a uv tool
 UP = "roost up --model smollm2-135m-instruct"  # `make run` calls it
 COMPOSE = [command for command in COMMANDS if command.startswith("docker compose ")]  # see tests/containers
-UP_GOSSIP = "roost up --mode gossip --workers 5"
 SERVE = [command for command in COMMANDS if command.startswith("roost serve")]
-WITHOUT_COORDINATOR = [command for command in COMMANDS if "--coordinator 127.0.0.1:78" in command]
-WITH_COORDINATOR = [command for command in COMMANDS if re.match("roost (?!up |serve)", command) and "--coordinator" not in command]
+WITH_COORDINATOR = [command for command in COMMANDS if re.match("roost (?!up |serve)", command)]
 CURL = [command for command in COMMANDS if command.startswith("curl ")]
 GRPCURL = [command for command in COMMANDS if command.startswith("grpcurl ")]
 Running: TypeAlias = tuple[subprocess.Popen[str], dict[str, str], list[str]]  # process, client environment, output lines
@@ -122,6 +120,8 @@ def test_the_client_examples_printed_by_make_run_work(client: str, running: Runn
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("command", WITH_COORDINATOR)
 def test_a_quickstart_command_succeeds(command: str, running: Running) -> None:
+    if "explain" in command:
+        succeeds(CURL[-1].replace("127.0.0.1:8080", "$GATEWAY"), running[1])
     succeeds(command, running[1])
 
 
@@ -176,33 +176,6 @@ def succeeds(command: str, environment: dict[str, str]) -> str:
     return done.stdout
 
 
-@pytest.fixture(scope="module")
-def first_sidecar(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """Start the quickstart's gossip cluster and yield its first sidecar's gRPC port."""
-    ports = {name: free_ports(110 if name == "metrics" else 6) for name in ("worker", "metrics", "gossip", "sidecar")}
-    flags = " ".join(f"--base-{name}-port {port}" for name, port in ports.items())
-    command = ["bash", "-c", f"exec {local(UP_GOSSIP)} {flags} --gateway-port 0 --log-dir {tmp_path_factory.mktemp('logs')}"]
-    process = subprocess.Popen(command, cwd=ROOT, env=clean_environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert process.stdout is not None
-    watchdog = threading.Timer(FIRST_ANSWER_S, process.kill)
-    watchdog.start()
-    printed = [next(line for line in process.stdout if "Ready" in line or "roost:" in line)]
-    watchdog.cancel()
-    threading.Thread(target=process.stdout.read, daemon=True).start()
-    assert "Ready" in printed[0]
-    yield ports["sidecar"] + 1
-    process.send_signal(signal.SIGINT)
-    assert end(process) == 0
-
-
-@pytest.mark.xdist_group("sidecars")
-@needs_real_model
-@pytest.mark.parametrize("command", WITHOUT_COORDINATOR)
-def test_a_quickstart_command_succeeds_without_a_coordinator(command: str, first_sidecar: int) -> None:
-    command = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: f"127.0.0.1:{first_sidecar + int(found[1]) - 7846}", command)
-    succeeds(command, clean_environment())
-
-
 @pytest.mark.parametrize("command", SERVE)
 def test_a_documented_roost_serve_starts_and_stops(command: str, tmp_path: Path) -> None:
     command = re.sub(r"^roost serve [^-#]\S*", f"roost serve {write_tiny_gguf(tmp_path / 'tiny.gguf')}", command.partition("  #")[0])
@@ -213,8 +186,8 @@ def test_a_documented_roost_serve_starts_and_stops(command: str, tmp_path: Path)
 
 
 def test_every_command_on_these_pages_is_covered() -> None:
-    calls = {*WITH_COORDINATOR, *WITHOUT_COORDINATOR, *CURL, *GRPCURL}
-    assert set(COMMANDS) == {*calls, *SERVE, INSTALL, *COMPOSE, UP, UP_GOSSIP, "make run", "make test"}
+    calls = {*WITH_COORDINATOR, *CURL, *GRPCURL}
+    assert set(COMMANDS) == {*calls, *SERVE, INSTALL, *COMPOSE, UP, "make run", "make test"}
 
 
 @pytest.mark.xdist_group("make run")
@@ -223,7 +196,8 @@ def test_the_quickstart_program_runs(running: Running, tmp_path: Path) -> None:
     _, environment, _ = running
     [program] = re.findall(r"^```python\n(.*?)^```", PAGES, re.DOTALL | re.MULTILINE)
     script = tmp_path / "program.py"
-    script.write_text(program.replace("127.0.0.1:9000", environment["ROOST_COORDINATOR"]))
+    port = int(environment["GATEWAY"].rpartition(":")[2]) + GATEWAY_GRPC_OFFSET
+    script.write_text(program.replace(":9080", f":{port}"))
     done = subprocess.run([sys.executable, script], env=environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip()

@@ -1,4 +1,4 @@
-"""Run every example of docs/grpc.md on the real llama.cpp, changing only the ports. The model with tools is a scripted one."""
+"""Run the manual's gRPC and media examples on the real llama.cpp, changing only the ports. The model with tools is a scripted one."""
 
 import json
 import os
@@ -11,18 +11,21 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from client_examples import ROOT, install, need
+from client_examples import ROOT, example, install, need
 from engine_subjects import needs_xllamacpp
 from example_cluster import needs
 from foreground import eventually
 from gateway_process import gateway
 from installed_servers import SEARCH_PATH
 from local_cluster import LocalCluster, await_port, clean_environment
+from PIL import Image
 from scripted_gguf import WEATHER, write_weather_model
+from tiny_encoders import write_tiny_bert, write_tiny_projector
+from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.timeout(900), pytest.mark.xdist_group("grpc guide")]
-GUIDE = (ROOT / "docs/grpc.md").read_text("utf-8")
+GUIDE = "".join((ROOT / f"docs/{folder}/grpc.md").read_text("utf-8") for folder in ("call", "reference"))
 EXAMPLES, OUTPUTS = (dict(re.findall(rf"<!-- {kind}: (\S+) -->\n```\w+\n(.*?)```", GUIDE, re.DOTALL)) for kind in ("example", "output"))
 OWN_STUBS = """
 import json, sys, grpc, inference_pb2 as api, inference_pb2_grpc
@@ -60,21 +63,28 @@ def served(tmp_path_factory):
     write_examples(folder, {"9080": port})
     (folder / "models").mkdir()
     write_weather_model(folder / "models/my-model.gguf")
-    (folder / "models.toml").write_text(f'[models.my-model]\nsource = "path:{folder}/models/my-model.gguf"\n')
+    write_tiny_bert(folder / "models/embedder.gguf")
+    write_tiny_gguf(folder / "models/vision.gguf")
+    write_tiny_projector(folder / "models/vision-mmproj.gguf")
+    Image.new("RGB", (32, 32)).save(folder / "photo.png")
+    entries = "".join(f'[models.{name}]\nsource = "path:{folder}/models/{name}.gguf"\n' for name in ("my-model", "embedder", "vision"))
+    (folder / "models.toml").write_text(f'{entries}options.mmproj = "vision-mmproj.gguf"\n')
+    http_port = free_port()
+    (folder / "http_media.py").write_text(example("media.py", {"8080": http_port}))
     listed, allowed = ("--models", str(folder / "models.toml")), ("--model-folders", str(folder / "models"))
-    cluster = LocalCluster(folder, coordinator_args=listed, worker_args=allowed)
+    cluster = LocalCluster(folder, coordinator_args=listed, worker_args=(*allowed, "--cluster-models", "trusted"))
     try:
         cluster.start_coordinator()
         cluster.start_worker("worker-1")
         cluster.await_live(1)
-        with gateway(cluster, free_port(), port):
+        with gateway(cluster, http_port, port):
             yield folder, f"127.0.0.1:{port}"
     finally:
         cluster.stop()
 
 
 def test_every_example_is_run_here():
-    assert EXAMPLES.keys() - OUTPUTS.keys() == {"chat.sh", "client.cpp", "cluster.sh", "schedule.sh"}
+    assert EXAMPLES.keys() - OUTPUTS.keys() == {"chat.sh", "media.py", "client.cpp", "cluster.sh", "schedule.sh"}
     assert OUTPUTS.keys() == {"chat.py", "stream.py", "tools.py", "client.js", "build.sh", "scheduler.py"}
 
 
@@ -94,6 +104,12 @@ def base_python(served):
 @pytest.mark.parametrize("name", ["chat.py", "stream.py", "tools.py"])
 def test_a_python_example_prints_its_output_on_the_base_install(served, base_python, name):
     assert run(served[0], base_python, "-I", name) == OUTPUTS[name].strip()
+
+
+@pytest.mark.parametrize("name", ["media.py", "http_media.py"])
+def test_a_media_example_embeds_two_texts_and_describes_a_picture(served, name):
+    count, _, answer = run(served[0], sys.executable, name).partition("\n")
+    assert (count, bool(answer)) == ("2 vectors", True)
 
 
 def test_python_stubs_from_the_one_file_finish_a_schema_and_a_tool_loop(served):

@@ -14,11 +14,10 @@ from foreground import eventually
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH, create_in_ollama, ollama
 from local_cluster import clean_environment
+from manual_pages import GUIDES
 from unique_ports import free_gateway_port, free_port
 
 pytestmark = pytest.mark.slow
-DOCS = Path(__file__).parents[2] / "docs"
-GUIDES = [*sorted(DOCS.glob("guides/*.md")), DOCS / "models.md", DOCS / "http-api.md"]
 BLOCK = re.compile(r"^(.*)\n\n```console\n((?s:.*?))^```$", re.MULTILINE)
 STEP = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 OLLAMA = shutil.which("ollama", path=SEARCH_PATH)
@@ -104,7 +103,7 @@ def headings(lines):
 def test_a_guides_commands_succeed_and_print_what_it_shows(guide, weights, tmp_path):
     text = rewritten = guide.read_text("utf-8")
     steps = [step for block in BLOCK.finditer(text) if "need a GPU" not in block[1] for step in STEP.finditer(block[2])]
-    assert steps or "No test runs these steps" in text
+    assert steps
     if "--adopt" in text and OLLAMA is None:
         pytest.skip("ollama is not installed: scripts/install_model_servers.sh")
     (tmp_path / "models").mkdir()

@@ -1,4 +1,4 @@
-"""Follow docs/upgrading.md word for word on 2 machines, starting from a state folder of release d93fb81c (0.2.0).
+"""Follow docs/operate/upgrading.md word for word on 2 machines, starting from a state folder of release d93fb81c (0.2.0).
 
 The machines are loopback addresses. `systemctl` is a stand-in that runs a unit's ExecStart, and `uv` one that switches the release.
 The old release's code comes from git. In a checkout without that commit, this release plays its part, on the same old folder.
@@ -30,7 +30,7 @@ ROOT = Path(__file__).parents[2]
 RELEASE = "d93fb81c"
 MADE = dt.datetime(2026, 12, 29, 16, 49, tzinfo=dt.UTC)  # the fixture's certificates are from just before
 BACK_UP, UPGRADE_FIRST, UPGRADE_WORKER, CHECK, RESTORE, REPLACE_FIRST = re.findall(
-    r"^```sh\n(.*?)^```", (ROOT / "docs/upgrading.md").read_text("utf-8"), re.DOTALL | re.MULTILINE
+    r"^```sh\n(.*?)^```", (ROOT / "docs/operate/upgrading.md").read_text("utf-8"), re.DOTALL | re.MULTILINE
 )
 
 

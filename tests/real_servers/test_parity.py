@@ -267,7 +267,7 @@ def test_a_real_vision_model_sees_the_same(tmp_path, plain):
 
 @pytest.mark.parametrize("name", ["dense", "sliding-window", "hybrid", "embedder"])
 def test_every_parameter_that_departs_from_llama_cpps_default_is_in_the_manuals_table(models, name):
-    manual = (Path(__file__).parents[2] / "docs/llama-cpp.md").read_text().partition("## Departures")[2]
+    manual = (Path(__file__).parents[2] / "docs/reference/llama-cpp.md").read_text().partition("## Departures")[2]
     listed = {name for row in manual.splitlines() if row.startswith("| `") for name in re.findall(r"`(.*?)`", row.split("|")[1])}
     path = models / f"{name}.gguf"
     settings = {**load_command(ModelSpec("m", "llama-server", f"path:{path}"), path, read_header(path), 7), "key": "k", "slot_folder": "/"}

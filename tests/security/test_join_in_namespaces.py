@@ -1,4 +1,4 @@
-"""Follow docs/cluster.md word for word on 4 machines, from an installed wheel, with a real model and a tiny one.
+"""Follow docs/deploy/machines.md word for word on 4 machines, from an installed wheel, with a real model and a tiny one.
 
 Each machine is a network namespace with its own host name and home folder. A bridge joins them, and none reaches any other network.
 """
@@ -27,8 +27,8 @@ ROOT = Path(__file__).parents[2]
 INSTALL_S = 900.0
 MODEL = "smollm2-135m-instruct"
 CACHE = Path.home() / ".cache/roost/models"
-INIT, JOIN, USE, CERTIFY, ADD, MANAGE, _SYSTEMD = re.findall(
-    r"^```sh\n(.*?)^```", (ROOT / "docs/cluster.md").read_text("utf-8"), re.DOTALL | re.MULTILINE
+INIT, JOIN, USE, CERTIFY, ADD, MANAGE, *_ = re.findall(
+    r"^```sh\n(.*?)^```", (ROOT / "docs/deploy/machines.md").read_text("utf-8"), re.DOTALL | re.MULTILINE
 )
 JOIN_LINE = r"roost join (\S+) (roost-join-(\w+)\S+)\n"
 pytestmark = [
@@ -196,7 +196,7 @@ def test_one_command_on_another_machine_adds_a_model_to_every_worker(machines):
         assert f"{second.name}, {third.name}" in laptop.run(f"{credentials}\n{add}")
         key = laptop.run(f"{credentials}\n{create_key}").strip()
         assert_served_by(second, third)
-        limit, usage = re.findall(r"^\$ (.*)", (ROOT / "docs/cluster.md").read_text("utf-8"), re.MULTILINE)
+        limit, usage = re.findall(r"^\$ (.*)", (ROOT / "docs/deploy/machines.md").read_text("utf-8"), re.MULTILINE)
         laptop.run(f"{credentials}\n{limit}")
         eventually(lambda: "grace" in laptop.run(f"{credentials}\n{usage}"))
         start(running, (laptop, join_with(line)))

@@ -1,4 +1,4 @@
-"""The real Envoy in front of 2 workers with a model server each, configured as in docs/clients.md and as Envoy AI Gateway does it."""
+"""The real Envoy in front of 2 workers with a model server each, configured as in the manual and as Envoy AI Gateway does it."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.models.ollama_options import option_fields
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
-MANUAL = (Path(__file__).parents[2] / "docs/http-reference.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "docs/reference/http.md").read_text()
 CHAT, COMPLETIONS, EMBEDDINGS, RESPONSES, MESSAGES = (
     f"/v1/{name}" for name in ("chat/completions", "completions", "embeddings", "responses", "messages")
 )

@@ -1,4 +1,4 @@
-"""Extract the examples of docs/clients.md and install the tools that they need."""
+"""Extract the manual's examples for HTTP clients and proxies, and install the tools that they need."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ import pytest
 from local_cluster import clean_environment
 
 ROOT = Path(__file__).parents[2]
-EXAMPLES = dict(re.findall(r"<!-- example: (\S+) -->\n```\w+\n(.*?)```", (ROOT / "docs/clients.md").read_text("utf-8"), re.DOTALL))
+_PAGES = "".join((ROOT / f"docs/{page}.md").read_text("utf-8") for page in ("call/http", "call/proxies", "reference/integrations"))
+EXAMPLES = dict(re.findall(r"<!-- example: (\S+) -->\n```\w+\n(.*?)```", _PAGES, re.DOTALL))
+    re.findall(r"<!-- example: (\S+) -->\n```\w+\n(.*?)```", (ROOT / "docs/reference/integrations.md").read_text("utf-8"), re.DOTALL)
+)
 _PORT = re.compile(r"(127\.0\.0\.1(?::|, port_value: ))(\d+)")
 
 

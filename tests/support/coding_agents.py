@@ -19,7 +19,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH
 from scripted_server import scripted_server
 
-GUIDE = Path(__file__).parents[2] / "docs/guides/agents.md"
+GUIDE = Path(__file__).parents[2] / "docs/call/agents.md"
 CODEX_OFF = """
 check_for_update_on_startup = false
 analytics.enabled = false

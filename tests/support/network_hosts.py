@@ -28,7 +28,7 @@ def can_make_hosts() -> bool:
 class Host:
     """A machine with its own network, name and home folder."""
 
-    def __init__(self, network: Network, name: str) -> None:
+    def __init__(self, network: Lan, name: str) -> None:
         self.network, self.name, self.home = network, name, network.folder / name
         self.namespace = f"roost-test-{secrets.token_hex(4)}"
         self.address = self.router = self.segment = ""
@@ -91,19 +91,26 @@ class Host:
         return int(json.loads(self.run("ip -json -statistics link show eth0"))[0]["stats64"]["rx"]["bytes"])
 
 
-class Network:
-    """A LAN with `roost init` on the host `first`. Everything ends with `cleanup`."""
+class Lan:
+    """A switch for hosts. Everything ends with `cleanup`."""
 
     def __init__(self, folder: Path, cleanup: ExitStack, python_path: str = "") -> None:
         self.folder, self.cleanup = folder, cleanup
         self.python_path = python_path or os.environ.get("PYTHONPATH", "")  # that new hosts start with
         self.switch = Host(self, "switch")
-        self.first = self.host("first", "10.77.1.10")
-        self.init = self.start_init()
-        self.join_line = self.init.printed(r"roost join \S+ roost-join-\S+")[0]
 
     def host(self, name: str, address: str) -> Host:
         return Host(self, name).plug("lan", address)
+
+
+class Network(Lan):
+    """A LAN with `roost init` on the host `first`."""
+
+    def __init__(self, folder: Path, cleanup: ExitStack, python_path: str = "") -> None:
+        super().__init__(folder, cleanup, python_path)
+        self.first = self.host("first", "10.77.1.10")
+        self.init = self.start_init()
+        self.join_line = self.init.printed(r"roost join \S+ roost-join-\S+")[0]
 
     def behind_nat(self, name: str, router_address: str) -> Host:
         """Add a home router, and behind it a host. All such hosts have the same private address."""

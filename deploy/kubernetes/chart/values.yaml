@@ -1,4 +1,4 @@
-# Default values for `helm install roost deploy/kubernetes/chart`. See docs/deployment.md.
+# Default values for `helm install roost deploy/kubernetes/chart`. See docs/deploy/kubernetes.md.
 # values.schema.json rejects wrong types. Unknown keys are ignored, with a warning in the notes that Helm prints.
 
 images:
@@ -7,7 +7,7 @@ images:
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of Secrets with registry credentials
 
-# The model catalogue (models.toml) for all processes, beside the models in the database; see docs/models.md. A change restarts no pod,
+# The model catalogue (models.toml) for all processes, beside the models in the database; see docs/models/add.md. A change restarts no pod,
 # unless coordinator.enabled is false.
 models: |
   [models.qwen-small]
@@ -15,19 +15,19 @@ models: |
   size = "491MB"
   limits = { context_tokens = 8192, max_tokens = 2048, parallel = 4 }
 
-# Per-tenant limits and weights, as TOML, for coordinators, gateways and workers; see docs/security.md. A change needs no restart.
+# Per-tenant limits and weights, as TOML, for coordinators, gateways and workers; see docs/operate/keys.md. A change needs no restart.
 tenants: ""
 
 coordinator:
   enabled: true # if false, the sidecars schedule requests
   replicas: 1 # several replicas elect a leader through a Lease; without a leader, the sidecars schedule requests
   storage: 20Gi # a single coordinator's volume, of workers.storageClass, for its SQLite database and uploads; empty for none. To grow it, edit the claim
-  databaseSecret: "" # Secret whose key `url` is a postgresql:// URL; without it, several replicas have no database (docs/managing.md)
+  databaseSecret: "" # Secret whose key `url` is a postgresql:// URL; without it, several replicas have no database (docs/operate/database.md)
   databaseSecretKey: url # such as uri for CloudNativePG
   resources:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 512Mi}
-  env: [] # as in a container; a variable replaces the chart's own of the same name. docs/configuration.md lists Roost's variables
+  env: [] # as in a container; a variable replaces the chart's own of the same name. docs/reference/configuration.md lists Roost's variables
   envFrom: []
 
 # coordinator, workers and gateway also take these, as in a pod: podLabels, podAnnotations, nodeSelector, tolerations, affinity,
@@ -44,7 +44,7 @@ workers:
   memory: "" # total memory for models, GPUs included, such as "6GB"; empty for 60% of the container's limit plus the GPUs
   resources:
     requests: {cpu: "2", memory: 4Gi}
-    limits: {memory: 4Gi} # for a GPU, add `nvidia.com/gpu: 1` and build the worker image with GPU=cuda (docs/gpus.md)
+    limits: {memory: 4Gi} # for a GPU, add `nvidia.com/gpu: 1` and build the worker image with GPU=cuda (docs/models/gpus.md)
   storage: 50Gi # per worker, for downloaded model files; after a change of the size or class, `helm upgrade` prints the steps that apply it
   storageClass: "" # empty: the cluster's default
   runtimeClassName: "" # such as nvidia
@@ -94,7 +94,7 @@ ingress: # for the gateway; with tls.enabled, the Ingress reaches it over TLS
   annotations: {} # raise your controller's read timeout and body size limit here, and turn off its response buffering
 
 tls:
-  enabled: false # mutual TLS with roles, through cert-manager and its CSI driver (docs/security.md); without gateway.tokens, clients need a certificate from the same issuer
+  enabled: false # mutual TLS with roles, through cert-manager and its CSI driver (docs/operate/security.md); without gateway.tokens, clients need a certificate from the same issuer
   issuer: {name: roost, kind: Issuer, group: cert-manager.io}
   trustDomain: roost
   gatewayNames: [] # more DNS names for the gateway's certificate, such as that of its LoadBalancer

@@ -1,4 +1,4 @@
-# One NVIDIA GPU per worker. Build the roost-worker image with `--build-arg GPU=cuda`; see docs/gpus.md.
+# One NVIDIA GPU per worker. Build the roost-worker image with `--build-arg GPU=cuda`; see docs/models/gpus.md.
 # `workers.memory` stays empty, so models get the whole GPU and 60% of the container's memory limit.
 models: |
   [models.chat-large]

@@ -1,4 +1,4 @@
-# One vLLM process per model, started by the worker on its NVIDIA GPU; see docs/servers.md. Not run against vLLM.
+# One vLLM process per model, started by the worker on its NVIDIA GPU; see docs/models/vllm.md. Not run against vLLM.
 # Build the image from deploy/docker/vllm.Dockerfile, push it, and put its name in `workers.image`. For gated models:
 #     kubectl --namespace roost create secret generic roost-hub --from-file=token
 models: |

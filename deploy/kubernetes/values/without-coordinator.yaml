@@ -1,2 +1,2 @@
-# No coordinator: each sidecar schedules from its own view. See docs/gossip.md.
+# No coordinator: each sidecar schedules from its own view. See docs/internals/gossip.md.
 coordinator: {enabled: false}

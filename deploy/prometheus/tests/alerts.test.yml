@@ -58,7 +58,7 @@ tests:
             exp_annotations:
               summary: The tokens file of coordinator is missing or has an error.
               description: Only valid lines of a tokens file count; a models or tenants file keeps its last valid content. The log names the error.
-              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              runbook_url: docs/operate/alerts.md#requests-or-packets-are-rejected
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=8
 
   - name: a coordinator that is down fires after 15 s, whatever its job is called; unrelated targets do not
@@ -76,8 +76,8 @@ tests:
             exp_annotations:
               summary: Coordinator coordinator is down.
               description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
-              runbook_url: docs/operations.md#when-a-process-fails
-              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
+              runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
 
   - name: one dead worker of three, then none alive
     interval: 5s
@@ -93,8 +93,8 @@ tests:
             exp_annotations:
               summary: 1 worker(s) are dead according to coordinator.
               description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
-              runbook_url: docs/operations.md#when-a-process-fails
-              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
+              runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
       - {eval_time: 110s, alertname: RoostNoLiveWorkers}
       - eval_time: 150s
         alertname: RoostNoLiveWorkers
@@ -103,8 +103,8 @@ tests:
             exp_annotations:
               summary: coordinator has no live workers.
               description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
-              runbook_url: docs/operations.md#when-a-process-fails
-              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
+              runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
 
   - name: a dead worker is named
     interval: 5s
@@ -120,8 +120,8 @@ tests:
             exp_annotations:
               summary: Worker gpu-2 is dead according to coordinator.
               description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
-              runbook_url: docs/operations.md#when-a-process-fails
-              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
+              runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
 
   - name: a worker that is gone, and one that lost its coordinator
     interval: 5s
@@ -138,8 +138,8 @@ tests:
             exp_annotations:
               summary: Worker worker-1 cannot be scraped.
               description: Scrapes have failed for 30 s. The process or its network is down.
-              runbook_url: docs/operations.md#when-a-process-fails
-              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
+              runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
       - eval_time: 60s
         alertname: RoostWorkerDisconnected
         exp_alerts:
@@ -147,8 +147,8 @@ tests:
             exp_annotations:
               summary: Worker worker-2 is disconnected from its coordinator.
               description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
-              runbook_url: docs/operations.md#when-a-process-fails
-              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
+              runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
 
   - name: a gateway that is down, and a database that fails
     interval: 5s
@@ -165,7 +165,7 @@ tests:
             exp_annotations:
               summary: Gateway gateway is down.
               description: Scrapes have failed for 15 s. Its clients get no answer, and no panel counts their errors.
-              runbook_url: docs/dashboards.md#a-gateway-is-down
+              runbook_url: docs/operate/alerts.md#a-gateway-is-down
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=2
       - eval_time: 90s
         alertname: RoostDatabaseFailing
@@ -174,7 +174,7 @@ tests:
             exp_annotations:
               summary: Coordinator coordinator cannot use its database.
               description: Requests are served, but keys, tenants and models cannot be changed, and usage records wait on disk.
-              runbook_url: docs/dashboards.md#the-database-fails
+              runbook_url: docs/operate/alerts.md#the-database-fails
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=3
 
   - name: clients' errors count, but neither their own mistakes nor the attempts behind them
@@ -204,7 +204,7 @@ tests:
             exp_annotations:
               summary: 5% of clients' requests fail, most often for a.
               description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
-              runbook_url: docs/dashboards.md#requests-fail
+              runbook_url: docs/operate/alerts.md#requests-fail
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
 
   - name: clients that bypass an idle gateway fail
@@ -226,7 +226,7 @@ tests:
             exp_annotations:
               summary: 50% of the attempts to run a request fail at a worker or a scheduler.
               description: If "Failed requests" is 0, retries hide them, or their clients bypass the gateways.
-              runbook_url: docs/dashboards.md#requests-fail
+              runbook_url: docs/operate/alerts.md#requests-fail
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
 
   - name: rejections fire before the failed attempts that they silence
@@ -244,7 +244,7 @@ tests:
             exp_annotations:
               summary: 25% of Schedule calls are rejected.
               description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
-              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              runbook_url: docs/operate/alerts.md#requests-or-packets-are-rejected
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=8
 
   - name: a tenant whose requests wait long fires, and one with a single cold start does not
@@ -272,7 +272,7 @@ tests:
             exp_annotations:
               summary: Over a quarter of the requests of the tenant flood wait more than 10 s to start.
               description: They wait in a queue or for a load. "Queued requests by tenant" shows who fills the queue.
-              runbook_url: docs/dashboards.md#requests-wait
+              runbook_url: docs/operate/alerts.md#requests-wait
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=9
       - eval_time: 12m
         alertname: RoostFirstTokenSlow
@@ -281,7 +281,7 @@ tests:
             exp_annotations:
               summary: Over a quarter of the requests get their first token after more than 30 s.
               description: The panel "Wait by phase" says whether they wait in a queue, for a load or for their prefill.
-              runbook_url: docs/dashboards.md#requests-wait
+              runbook_url: docs/operate/alerts.md#requests-wait
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=9
 
   - name: a queue that stays long fires; one that shrinks does not
@@ -303,7 +303,7 @@ tests:
             exp_annotations:
               summary: 28 requests wait for a, and the queue does not shrink.
               description: The panel "Queued requests by place" says what they lack.
-              runbook_url: docs/dashboards.md#requests-wait
+              runbook_url: docs/operate/alerts.md#requests-wait
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=9
 
   - name: dips of single samples do not hide a long queue
@@ -319,7 +319,7 @@ tests:
             exp_annotations:
               summary: 36 requests wait for a, and the queue does not shrink.
               description: The panel "Queued requests by place" says what they lack.
-              runbook_url: docs/dashboards.md#requests-wait
+              runbook_url: docs/operate/alerts.md#requests-wait
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=9
 
   - name: a rarely used model that always fails fires beside a busy one that rarely does
@@ -336,7 +336,7 @@ tests:
             exp_annotations:
               summary: 100% of the requests for rare fail.
               description: The panel "Failed requests by reason" says why, and "Problems" shows whether the model's loads fail.
-              runbook_url: docs/dashboards.md#requests-fail
+              runbook_url: docs/operate/alerts.md#requests-fail
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
 
   - name: a lost GPU fires with the driver's message, until it is back
@@ -354,7 +354,7 @@ tests:
             exp_annotations:
               summary: "worker-1 has lost a GPU: gpu0: NVML: GPU is lost"
               description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
-              runbook_url: docs/gpus.md#a-lost-gpu
+              runbook_url: docs/operate/alerts.md#a-lost-gpu
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=10
       - {eval_time: 4m30s, alertname: RoostGpuLost}
 
@@ -371,7 +371,7 @@ tests:
             exp_annotations:
               summary: chat worked, and now fails on worker-1
               description: Its other replicas keep serving. `roost models history` has the error; correct or undo the change.
-              runbook_url: docs/operations.md#rollouts
+              runbook_url: docs/operate/alerts.md#a-rollout-has-stopped
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=11
       - {eval_time: 4m30s, alertname: RoostRolloutStopped}
 
@@ -394,7 +394,7 @@ tests:
             exp_annotations:
               summary: worker-1 failed to load new.
               description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost models show` has the cause.
-              runbook_url: docs/dashboards.md#requests-fail
+              runbook_url: docs/operate/alerts.md#requests-fail
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
       - {eval_time: 15m, alertname: RoostModelLoadsFailing}
 
@@ -431,7 +431,7 @@ tests:
             exp_annotations:
               summary: worker-1 spends 80% of its time loading models.
               description: More models are in use than its memory holds, so they evict each other.
-              runbook_url: docs/dashboards.md#workers-keep-loading-models
+              runbook_url: docs/operate/alerts.md#workers-keep-loading-models
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=13
 
   - name: prompt reuse that collapses fires; a model that never had any does not
@@ -456,7 +456,7 @@ tests:
             exp_annotations:
               summary: The prompt cache hit rate of a has fallen to 0%.
               description: Its prompts are computed again, which slows every turn. "Prompt cache misses by reason" says why.
-              runbook_url: docs/dashboards.md#prompts-are-computed-again
+              runbook_url: docs/operate/alerts.md#prompts-are-computed-again
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=14
 
   - name: a throttled worker fires; one that is busier, or has other hardware, does not
@@ -488,7 +488,7 @@ tests:
             exp_annotations:
               summary: worker-2 takes 1.5 times as long for a token of a as its fastest peer.
               description: It has the same hardware and no more work, so it is throttled, shares its machine, or has a part of the model in RAM.
-              runbook_url: docs/dashboards.md#one-worker-is-slow
+              runbook_url: docs/operate/alerts.md#one-worker-is-slow
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=15
 
   - name: a control plane that is late
@@ -514,7 +514,7 @@ tests:
             exp_annotations:
               summary: The event loop of coordinator is late by 1.09s.
               description: The loop is blocked or short of CPU. Reports, heartbeats and tokens are delayed by the same amount.
-              runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
       - eval_time: 4m
         alertname: RoostDecisionsSlow
@@ -523,7 +523,7 @@ tests:
             exp_annotations:
               summary: coordinator takes 9.95ms for a decision (p99).
               description: A decision normally takes microseconds. The CPU is saturated, or the cluster is unusually large.
-              runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
       - eval_time: 90s
         alertname: RoostReportsStale
@@ -532,7 +532,7 @@ tests:
             exp_annotations:
               summary: coordinator schedules with reports that are 4s old.
               description: Workers report every second, but a live worker's latest report is more than 3 s old.
-              runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
       - eval_time: 90s
         alertname: RoostReportsInvalid
@@ -541,7 +541,7 @@ tests:
             exp_annotations:
               summary: coordinator receives invalid worker reports.
               description: They come from a worker of another version, or another program calling ReportLoad. The coordinator's log names the field.
-              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              runbook_url: docs/operate/alerts.md#requests-or-packets-are-rejected
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=8
       - eval_time: 90s
         alertname: RoostLogsLost
@@ -550,7 +550,7 @@ tests:
             exp_annotations:
               summary: worker-1 cannot write its log file.
               description: The disk is full or the path is not writable; the log goes to standard error instead.
-              runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
 
   # One request a second, one of sixty decisions slow; the event loop late by 0.15 s four times a minute.
@@ -592,7 +592,7 @@ tests:
             exp_annotations:
               summary: Worker a has restarted 3 times in 10 minutes.
               description: It crashes or is killed, most often for lack of memory. Its models load again each time.
-              runbook_url: docs/dashboards.md#a-worker-or-a-scheduler-is-down
+              runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
       - eval_time: 11m
         alertname: RoostWorkerNotCallable
@@ -601,7 +601,7 @@ tests:
             exp_annotations:
               summary: No gateway can call the worker b.
               description: It reports, but gets no requests. `roost state` has the reason and the remedy.
-              runbook_url: docs/cluster.md#networks
+              runbook_url: docs/operate/alerts.md#a-worker-cannot-be-called
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=5
       - eval_time: 11m
         alertname: RoostLoadOverdue
@@ -610,7 +610,7 @@ tests:
             exp_annotations:
               summary: m takes far longer than usual to load on c.
               description: Its server hangs, or waits for memory that an endless request holds. `roost logs` has the server's output.
-              runbook_url: docs/dashboards.md#a-load-is-overdue
+              runbook_url: docs/operate/alerts.md#a-load-is-overdue
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=12
       - eval_time: 11m
         alertname: RoostGpuLost
@@ -619,7 +619,7 @@ tests:
             exp_annotations:
               summary: "d has lost a GPU: see `roost state`"
               description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
-              runbook_url: docs/gpus.md#a-lost-gpu
+              runbook_url: docs/operate/alerts.md#a-lost-gpu
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=10
 
   - name: a disk that stays full, and that two workers share, of which one restarts
@@ -639,11 +639,11 @@ tests:
             exp_annotations:
               summary: worker-2 has only 63MB of free disk space.
               description: Its downloads fail, and it saves no conversations.
-              runbook_url: docs/storage.md#free-disk-space
+              runbook_url: docs/operate/alerts.md#the-disk-is-full
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=6
           - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1, disk: a}
             exp_annotations:
               summary: worker-1 has only 64MB of free disk space.
               description: Its downloads fail, and it saves no conversations.
-              runbook_url: docs/storage.md#free-disk-space
+              runbook_url: docs/operate/alerts.md#the-disk-is-full
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=6

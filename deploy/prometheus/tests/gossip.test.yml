@@ -42,8 +42,8 @@ tests:
             exp_annotations:
               summary: Sidecar sidecar-2 cannot be scraped.
               description: Scrapes have failed for 30 s. Its worker finishes running requests, and the other sidecars send it no new ones.
-              runbook_url: docs/operations.md#when-a-process-fails
-              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=1
+              runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
 
   - name: a sidecar that was removed while Prometheus restarted is no partition
     interval: 5s
@@ -67,7 +67,7 @@ tests:
             exp_annotations:
               summary: Sidecars disagree about 2 member(s).
               description: Membership normally converges within seconds, so the network is partitioned or dropping packets. Gossip recovers when the network does.
-              runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
 
   - name: a sidecar that is slow, has stale load records, and receives foreign packets
@@ -84,7 +84,7 @@ tests:
             exp_annotations:
               summary: Sidecar sidecar-3 is slow or loses packets (health 6 of 7).
               description: It misses its own deadlines. Check whether its machine is short of CPU or memory.
-              runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
       - eval_time: 3m
         alertname: RoostViewStale
@@ -93,7 +93,7 @@ tests:
             exp_annotations:
               summary: Sidecar sidecar-3 schedules with load records that are 40s old.
               description: Load is published at least every 5 s. State exchange is failing, or the cluster is too large for the gossip bandwidth budget.
-              runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+              runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=16
       - eval_time: 3m
         alertname: RoostSidecarStrangers
@@ -101,6 +101,6 @@ tests:
           - exp_labels: {severity: warning, instance: sidecar-3}
             exp_annotations:
               summary: Sidecar sidecar-3 rejects 10 packets per second.
-              description: The packets have the wrong key or cluster name, are replayed, or come from a clock more than 30 s off. See docs/gossip.md.
-              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              description: The packets have the wrong key or cluster name, are replayed, or come from a clock more than 30 s off. See docs/internals/gossip.md.
+              runbook_url: docs/operate/alerts.md#requests-or-packets-are-rejected
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=8

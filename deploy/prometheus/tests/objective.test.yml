@@ -42,7 +42,7 @@ tests:
             exp_annotations:
               summary: 20% of requests failed in the last 5 minutes, and the 1-hour error rate is too high.
               description: At this rate the monthly error budget lasts 2 days.
-              runbook_url: docs/dashboards.md#requests-fail
+              runbook_url: docs/operate/alerts.md#requests-fail
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
       - {eval_time: 130m, alertname: RoostErrorBudgetBurning}
 
@@ -60,7 +60,7 @@ tests:
             exp_annotations:
               summary: 10% of requests failed in the last 30 minutes, and the 6-hour error rate is too high.
               description: At this rate the monthly error budget lasts 5 days.
-              runbook_url: docs/dashboards.md#requests-fail
+              runbook_url: docs/operate/alerts.md#requests-fail
               remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=7
 
   - name: a lone caller whose every request fails after 6 minutes, for a load that fails

@@ -50,8 +50,8 @@ def test_a_burst_or_a_long_busy_trace_stays_in_milliseconds(tmp_path: Path, time
 
 
 @pytest.mark.parametrize("times", [[0, 0.4, 2.5], [step // 3 for step in range(300)], [1_715_000_000, 1_715_000_500]], ids=range(3))
-def test_times_that_fit_both_units_are_rejected_until_the_field_names_one(tmp_path: Path, times: list[float]) -> None:
-    with pytest.raises(UnreadableTrace, match="timestamp_s or timestamp_ms"):
+def test_times_that_fit_both_units_get_a_warning_until_the_field_names_one(tmp_path: Path, times: list[float]) -> None:
+    with pytest.warns(UserWarning, match="timestamp_s or timestamp_ms"):
         arrivals(tmp_path, times)
     span = times[-1] - times[0]
     assert arrivals(tmp_path, times, "timestamp_s")[-1] == pytest.approx(span)

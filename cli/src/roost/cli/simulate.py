@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import warnings
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
 from itertools import cycle
@@ -60,7 +61,7 @@ EXAMPLES = """Examples:
 
   roost simulate --gpus 4 --gpu-gb 24 --model-gpus 1,1,2                  every third model is split over 2 GPUs
 
-  roost simulate --trace arena27_trace.csv --workers 10 --json            replay a trace; formats: docs/simulator.md
+  roost simulate --trace arena27_trace.csv --workers 10 --json            replay a trace; formats: docs/internals/simulator.md
 
 The same arguments and seed give bit-identical results."""
 
@@ -223,7 +224,8 @@ class _Replay(NamedTuple):
 
 def _read_trace(path: Path, seed: int, *, with_blocks: bool) -> list[TraceRow] | PrefixTrace:
     try:
-        return read_any_trace(path, seed=seed, with_blocks=with_blocks)
+        with warnings.catch_warnings(record=True, action="always") as doubts:
+            trace = read_any_trace(path, seed=seed, with_blocks=with_blocks)
     except UnreadableTrace as error:
         if with_blocks and error.column == "hash_ids":  # a Mooncake trace can do without them
             rows = _read_trace(path, seed, with_blocks=False)
@@ -232,6 +234,9 @@ def _read_trace(path: Path, seed: int, *, with_blocks: bool) -> list[TraceRow] |
         _usage_error(f"--trace: {error}")
     except (OSError, UnicodeDecodeError) as error:
         _usage_error(f"--trace: {path} cannot be read: {getattr(error, 'strerror', None) or error}")
+    for doubt in doubts:
+        print(f"roost simulate: {doubt.message}", file=sys.stderr)
+    return trace
 
 
 def _plan_replay(

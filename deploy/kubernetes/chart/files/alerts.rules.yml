@@ -17,8 +17,8 @@ groups:
         annotations:
           summary: Coordinator {{ $labels.instance }} is down.
           description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
-          runbook_url: docs/operations.md#when-a-process-fails
-          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
+          runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=4'
       - alert: RoostGatewayDown
         expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="gateway"}[1d]) unless on (instance) instance:roost_starting:info
         for: 15s
@@ -26,7 +26,7 @@ groups:
         annotations:
           summary: Gateway {{ $labels.instance }} is down.
           description: Scrapes have failed for 15 s. Its clients get no answer, and no panel counts their errors.
-          runbook_url: docs/dashboards.md#a-gateway-is-down
+          runbook_url: docs/operate/alerts.md#a-gateway-is-down
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=2'
       - alert: RoostDatabaseFailing
         expr: roost_database_failing == 1
@@ -35,7 +35,7 @@ groups:
         annotations:
           summary: Coordinator {{ $labels.instance }} cannot use its database.
           description: Requests are served, but keys, tenants and models cannot be changed, and usage records wait on disk.
-          runbook_url: docs/dashboards.md#the-database-fails
+          runbook_url: docs/operate/alerts.md#the-database-fails
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=3'
       - alert: RoostNoLiveWorkers
         # Workers need a while to join a scheduler that has just started.
@@ -47,8 +47,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no live workers."
           description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
-          runbook_url: docs/operations.md#when-a-process-fails
-          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
+          runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=4'
       - alert: RoostWorkerDead
         # A coordinator of release 0.4.0 has only their number.
         expr: count by (instance, worker) (roost_worker_alive == 0) or on (instance) sum by (instance) (roost_workers{liveness="dead"}) > 0
@@ -56,8 +56,8 @@ groups:
         annotations:
           summary: "{{ with $labels.worker }}Worker {{ . }} is{{ else }}{{ $value }} worker(s) are{{ end }} dead according to {{ $labels.instance }}."
           description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
-          runbook_url: docs/operations.md#when-a-process-fails
-          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
+          runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=4'
       - alert: RoostWorkerUnreachable
         expr: |
           (up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="worker"}[1d]) unless on (instance) instance:roost_starting:info)
@@ -67,15 +67,15 @@ groups:
         annotations:
           summary: Worker {{ $labels.worker }} cannot be scraped.
           description: Scrapes have failed for 30 s. The process or its network is down.
-          runbook_url: docs/operations.md#when-a-process-fails
-          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
+          runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=4'
       - alert: RoostWorkerRestarting
         expr: max by (worker) (roost_worker_problem{problem="restarted"}) >= 3
         labels: {severity: warning}
         annotations:
           summary: Worker {{ $labels.worker }} has restarted {{ $value }} times in 10 minutes.
           description: It crashes or is killed, most often for lack of memory. Its models load again each time.
-          runbook_url: docs/dashboards.md#a-worker-or-a-scheduler-is-down
+          runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=4'
       - alert: RoostWorkerNotCallable
         expr: max by (worker) (roost_worker_problem{problem="unreachable"})
@@ -84,7 +84,7 @@ groups:
         annotations:
           summary: No gateway can call the worker {{ $labels.worker }}.
           description: It reports, but gets no requests. `roost state` has the reason and the remedy.
-          runbook_url: docs/cluster.md#networks
+          runbook_url: docs/operate/alerts.md#a-worker-cannot-be-called
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=5'
       # This has the 10 minutes in place of `for`, which would start again whenever the label `repeats` changes.
       - record: instance:roost_full_disk:bytes
@@ -106,7 +106,7 @@ groups:
         annotations:
           summary: "{{ $labels.worker }} has only {{ $value | humanize }}B of free disk space."
           description: Its downloads fail, and it saves no conversations.
-          runbook_url: docs/storage.md#free-disk-space
+          runbook_url: docs/operate/alerts.md#the-disk-is-full
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=6'
       - alert: RoostWorkerDisconnected
         expr: (roost_decider_connected == 0) * on (instance) group_left (worker) instance:roost_worker:info
@@ -115,8 +115,8 @@ groups:
         annotations:
           summary: Worker {{ $labels.worker }} is disconnected from its {{ $labels.decider }}.
           description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
-          runbook_url: docs/operations.md#when-a-process-fails
-          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=1'
+          runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
+          remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=4'
 
   - name: roost-requests
     rules:
@@ -130,7 +130,7 @@ groups:
             {{- range query `topk(1, sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed", model!="other"}[5m])) > 0)` -}}
             , most often for {{ .Labels.model }}{{ end }}.
           description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
-          runbook_url: docs/dashboards.md#requests-fail
+          runbook_url: docs/operate/alerts.md#requests-fail
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostModelFailing
         # Other models' traffic can keep the cluster's error rate low.
@@ -150,7 +150,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.model }} fail."
           description: The panel "Failed requests by reason" says why, and "Problems" shows whether the model's loads fail.
-          runbook_url: docs/dashboards.md#requests-fail
+          runbook_url: docs/operate/alerts.md#requests-fail
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostAttemptsFailing
         # This also covers clients that bypass the gateways, and errors that a retry hides.
@@ -162,7 +162,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the attempts to run a request fail at a worker or a scheduler."
           description: If "Failed requests" is 0, retries hide them, or their clients bypass the gateways.
-          runbook_url: docs/dashboards.md#requests-fail
+          runbook_url: docs/operate/alerts.md#requests-fail
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostRefusalsHigh
         # Unlike RoostAttemptsFailing, this counts callers' own mistakes. alertmanager.yml sends only one of the two.
@@ -172,7 +172,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of Schedule calls are rejected."
           description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
-          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+          runbook_url: docs/operate/alerts.md#requests-or-packets-are-rejected
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=8'
       - alert: RoostClientsWaiting
         # The minimum keeps one user's cold start from counting.
@@ -184,7 +184,7 @@ groups:
         annotations:
           summary: Over a quarter of the requests of the tenant {{ $labels.tenant }} wait more than 10 s to start.
           description: They wait in a queue or for a load. "Queued requests by tenant" shows who fills the queue.
-          runbook_url: docs/dashboards.md#requests-wait
+          runbook_url: docs/operate/alerts.md#requests-wait
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=9'
       - alert: RoostFirstTokenSlow
         expr: |
@@ -195,7 +195,7 @@ groups:
         annotations:
           summary: Over a quarter of the requests get their first token after more than 30 s.
           description: The panel "Wait by phase" says whether they wait in a queue, for a load or for their prefill.
-          runbook_url: docs/dashboards.md#requests-wait
+          runbook_url: docs/operate/alerts.md#requests-wait
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=9'
       - alert: RoostQueueGrowing
         # Single samples of a busy queue vary too much to compare.
@@ -207,7 +207,7 @@ groups:
         annotations:
           summary: "{{ $value }} requests wait for {{ $labels.model }}, and the queue does not shrink."
           description: The panel "Queued requests by place" says what they lack.
-          runbook_url: docs/dashboards.md#requests-wait
+          runbook_url: docs/operate/alerts.md#requests-wait
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=9'
 
   # Error budget burn rates; `cluster:roost_objective:ratio` in recording.rules.yml sets the SLO. At a burn rate of 14.4 the monthly budget
@@ -225,7 +225,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 5 minutes, and the 1-hour error rate is too high."
           description: At this rate the monthly error budget lasts 2 days.
-          runbook_url: docs/dashboards.md#requests-fail
+          runbook_url: docs/operate/alerts.md#requests-fail
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostErrorBudgetLeaking
         expr: |
@@ -237,7 +237,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 30 minutes, and the 6-hour error rate is too high."
           description: At this rate the monthly error budget lasts 5 days.
-          runbook_url: docs/dashboards.md#requests-fail
+          runbook_url: docs/operate/alerts.md#requests-fail
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
 
   - name: roost-models
@@ -251,7 +251,7 @@ groups:
         annotations:
           summary: "{{ $labels.worker }} has lost a GPU: {{ $labels.problem }}"
           description: Its models now load on other GPUs or on the CPU, or fail. `roost doctor` has the remedy.
-          runbook_url: docs/gpus.md#a-lost-gpu
+          runbook_url: docs/operate/alerts.md#a-lost-gpu
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=10'
       - alert: RoostRolloutStopped
         expr: (roost_rollout_stopped == 1) * on (instance) group_left (worker) instance:roost_worker:info
@@ -259,7 +259,7 @@ groups:
         annotations:
           summary: "{{ $labels.model }} worked, and now fails on {{ $labels.worker }}"
           description: Its other replicas keep serving. `roost models history` has the error; correct or undo the change.
-          runbook_url: docs/operations.md#rollouts
+          runbook_url: docs/operate/alerts.md#a-rollout-has-stopped
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=11'
       - alert: RoostModelLoadsFailing
         # One burst of failures cannot outlast `for`, and a load that works ends the alert. The second part is for slow failures.
@@ -278,7 +278,7 @@ groups:
         annotations:
           summary: "{{ $labels.worker }} failed to load {{ $labels.model }}."
           description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost models show` has the cause.
-          runbook_url: docs/dashboards.md#requests-fail
+          runbook_url: docs/operate/alerts.md#requests-fail
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=7'
       - alert: RoostLoadOverdue
         expr: max by (worker, model) (roost_worker_problem{problem="load_overdue"})
@@ -287,7 +287,7 @@ groups:
         annotations:
           summary: "{{ $labels.model }} takes far longer than usual to load on {{ $labels.worker }}."
           description: Its server hangs, or waits for memory that an endless request holds. `roost logs` has the server's output.
-          runbook_url: docs/dashboards.md#a-load-is-overdue
+          runbook_url: docs/operate/alerts.md#a-load-is-overdue
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=12'
       - alert: RoostCacheThrashing
         # One long load is no thrashing, and neither are loads into free memory.
@@ -302,7 +302,7 @@ groups:
         annotations:
           summary: "{{ $labels.worker }} spends {{ $value | humanizePercentage }} of its time loading models."
           description: More models are in use than its memory holds, so they evict each other.
-          runbook_url: docs/dashboards.md#workers-keep-loading-models
+          runbook_url: docs/operate/alerts.md#workers-keep-loading-models
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=13'
       - alert: RoostPromptReuseCollapsed
         expr: |
@@ -313,7 +313,7 @@ groups:
         annotations:
           summary: The prompt cache hit rate of {{ $labels.model }} has fallen to {{ $value | humanizePercentage }}.
           description: Its prompts are computed again, which slows every turn. "Prompt cache misses by reason" says why.
-          runbook_url: docs/dashboards.md#prompts-are-computed-again
+          runbook_url: docs/operate/alerts.md#prompts-are-computed-again
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=14'
       - alert: RoostWorkerSlow
         # Only workers with the same hardware are compared. One that generates more than the others is slow because it is busy.
@@ -327,7 +327,7 @@ groups:
         annotations:
           summary: "{{ $labels.worker }} takes {{ $value | printf \"%.1f\" }} times as long for a token of {{ $labels.model }} as its fastest peer."
           description: It has the same hardware and no more work, so it is throttled, shares its machine, or has a part of the model in RAM.
-          runbook_url: docs/dashboards.md#one-worker-is-slow
+          runbook_url: docs/operate/alerts.md#one-worker-is-slow
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=15'
 
   - name: roost-control-plane
@@ -340,7 +340,7 @@ groups:
         annotations:
           summary: The event loop of {{ $labels.instance }} is late by {{ $value | humanizeDuration }}.
           description: The loop is blocked or short of CPU. Reports, heartbeats and tokens are delayed by the same amount.
-          runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+          runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=16'
       - alert: RoostDecisionsSlow
         expr: instance:roost_decision_seconds:p99_rate1m > 0.005 and instance:roost_decision_seconds:rate1m > 0.01
@@ -349,7 +349,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} for a decision (p99)."
           description: A decision normally takes microseconds. The CPU is saturated, or the cluster is unusually large.
-          runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+          runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=16'
       - alert: RoostReportsStale
         expr: roost_report_age_seconds > 3
@@ -358,7 +358,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} schedules with reports that are {{ $value | humanizeDuration }} old."
           description: Workers report every second, but a live worker's latest report is more than 3 s old.
-          runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+          runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=16'
       - alert: RoostReportsInvalid
         expr: sum by (instance) (increase(roost_reports_total{result="invalid"}[5m])) > 0
@@ -366,7 +366,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} receives invalid worker reports."
           description: They come from a worker of another version, or another program calling ReportLoad. The coordinator's log names the field.
-          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+          runbook_url: docs/operate/alerts.md#requests-or-packets-are-rejected
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=8'
       - alert: RoostConfigFileBroken
         expr: max by (instance, file) (roost_config_file_broken) > 0
@@ -375,7 +375,7 @@ groups:
         annotations:
           summary: The {{ $labels.file }} file of {{ $labels.instance }} is missing or has an error.
           description: Only valid lines of a tokens file count; a models or tenants file keeps its last valid content. The log names the error.
-          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+          runbook_url: docs/operate/alerts.md#requests-or-packets-are-rejected
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=8'
       - alert: RoostLogsLost
         expr: sum by (instance) (increase(roost_log_write_errors_total[5m])) > 0
@@ -383,5 +383,5 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its log file."
           description: The disk is full or the path is not writable; the log goes to standard error instead.
-          runbook_url: docs/operations.md#when-a-process-cannot-keep-up
+          runbook_url: docs/operate/alerts.md#a-process-cannot-keep-up
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=16'

@@ -1,4 +1,4 @@
-"""Read request traces, and reshape them for a simulation. docs/simulator.md shows each format.
+"""Read request traces, and reshape them for a simulation. docs/internals/simulator.md shows each format.
 
 A trace is a list of `TraceRow` in order of arrival, the first at 0 s or later. Fields that a format lacks are 0 or "".
 """

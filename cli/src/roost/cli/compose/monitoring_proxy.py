@@ -26,7 +26,7 @@ CHUNK_BYTES: Final = 64 * 1024
 MAX_CONNECTIONS: Final = 256
 _FORBIDDEN: Final = (
     b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\n\r\n"
-    b"Other sites and DNS names may not use this port. Open it at 127.0.0.1 or localhost; see docs/compose.md.\n"
+    b"Other sites and DNS names may not use this port. Open it at 127.0.0.1 or localhost; see docs/reference/compose.md.\n"
 )
 _UNAUTHORIZED: Final = (
     b'HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic realm="Roost"\r\nConnection: close\r\n\r\n'

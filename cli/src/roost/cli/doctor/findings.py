@@ -207,15 +207,15 @@ def check_versions(versions: Mapping[str, str]) -> Iterator[Finding]:
         names[version].append(name)
     if len(names) > 1:
         listing = "; ".join(f"{version} on {', '.join(truncate_names(each, 5))}" for version, each in sorted(names.items()))
-        yield warning(f"processes run different versions: {listing}", "finish the upgrade; see docs/upgrading.md")
+        yield warning(f"processes run different versions: {listing}", "finish the upgrade; see docs/operate/upgrading.md")
 
 
 def check_database(status: GetConfigStatusResponse) -> Iterator[Finding]:
     """Report a database that fails, and the workers and gateways that refuse it or cannot save their copy."""
     if status.problem:
-        yield broken(f"{status.database}: {status.problem}", "see `roost database status`, and docs/managing.md on the database")
+        yield broken(f"{status.database}: {status.problem}", "see `roost database status`, and docs/operate/database.md on the database")
     for text in status.warnings:
-        yield warning(text, "see docs/managing.md on the database")
+        yield warning(text, "see docs/operate/database.md on the database")
     connected = [each for each in status.subscribers if each.is_connected]
     if refusing := [each.subscriber.name for each in connected if each.is_refusing]:
         fix = "correct the coordinator's --database, restore a backup, or run `roost database accept`"
@@ -271,7 +271,7 @@ def check_metrics(running: Sequence[Mapping[str, str]], firing: Sequence[str], l
         listing = ", ".join(f"{count} of {version}" for version, count in versions.most_common())
         yield warning(f"processes run different versions: {listing}", "finish the upgrade: `roost restart --rolling`")
     for name in sorted(set(firing)):
-        yield warning(f"the alert {name} is firing", "docs/dashboards.md says what to look at and what to do")
+        yield warning(f"the alert {name} is firing", "docs/operate/alerts.md says what to look at and what to do")
 
 
 def check_agreement(views: Mapping[str, ClusterState]) -> Iterator[Finding]:

@@ -16,7 +16,7 @@ from roost.service.version import installed_version
 from roost.worker.gpu.devices import GpuUnreadable
 from roost.worker.gpu.discovery import CPU_BUILD, FoundGpus, find_gpus
 
-INSTALL_FIX = "run `roost install-gpu`; see docs/gpus.md"
+INSTALL_FIX = "run `roost install-gpu`; see docs/models/gpus.md"
 
 
 @asynccontextmanager

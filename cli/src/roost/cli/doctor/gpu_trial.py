@@ -185,7 +185,9 @@ async def _load_from_spare(trial: GpuTrial, running: RunningWorker, reader: GpuR
     model, plain = trial.model, trial.loads[-1]
     report("preparing a spare vLLM process")
     if running.spare_keeper is not None and (why := await running.spare_keeper.prepare(model)):
-        trial.findings.append(warning(f"{model} gets no spare: {why}", "it starts plainly, which only takes longer; see docs/vllm.md"))
+        trial.findings.append(
+            warning(f"{model} gets no spare: {why}", "it starts plainly, which only takes longer; see docs/models/vllm.md")
+        )
         return
     report(f"loading {model} from the spare")
     trial.loads.append(load := await _try_load(model, running.runtime, reader, report))

@@ -86,7 +86,7 @@ def install_gpu(
         with _restored_on_error(Path(str(installed.locate_file("")))):
             _install(commands, build_index)
     except (_InstallFailed, OSError) as error:
-        print_stderr(f"roost: {error}\nThe previous build of llama.cpp is in place. See docs/gpus.md, or try another --build.")
+        print_stderr(f"roost: {error}\nThe previous build of llama.cpp is in place. See docs/models/gpus.md, or try another --build.")
         raise typer.Exit(ExitCode.FAILED) from error
     print("llama.cpp now computes on the GPU. Restart Roost to use it; `roost doctor --gpu` runs a model on it.")
 

@@ -1,6 +1,6 @@
 """Restate or reject the fields of OpenAI's requests that llama.cpp ignores although they change the result. No IO.
 
-docs/http-reference.md lists the harmless fields that are ignored. Each function reads the request through `given`, which returns a field's
+docs/reference/http.md lists the harmless fields that are ignored. Each function reads the request through `given`, which returns a field's
 value, or None for an absent field.
 """
 

@@ -4,7 +4,7 @@ isort:skip_file
 The gossip sidecar's API, and the records that sidecars replicate.
 
 Sidecar-to-sidecar traffic (membership, load records, versioned keys) uses a custom binary format to fit 1,400-byte packets; see
-docs/gossip.md. The keys' values are the *Record messages in this file, and under "c/MODEL" a CatalogueModel without its name.
+docs/internals/gossip.md. The keys' values are the *Record messages in this file, and under "c/MODEL" a CatalogueModel without its name.
 """
 
 from collections import abc as _abc

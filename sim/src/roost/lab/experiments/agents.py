@@ -44,7 +44,8 @@ BALANCE: Final = (
     ("jain_gpu_utilization", "Jain's index of mean GPU utilisation", ".3f"),
 )
 LIMIT: Final = (
-    f"The agents run on simulated batching servers (docs/simulator.md), {AGENTS_PER_WORKER} to a worker, for {DURATION_S:g} s. The cluster "
+    "The agents run on simulated batching servers (docs/internals/simulator.md), "
+    f"{AGENTS_PER_WORKER} to a worker, for {DURATION_S:g} s. The cluster "
     f"starts empty, a worker holds one model, and a load takes {LOAD_S:g} s. Times and shares leave out the first {WARM_UP_S:g} s."
 )
 

@@ -87,7 +87,7 @@ def experiment(
         typer.Option(
             "--trace",
             metavar="FILE",
-            help="Extra trace for experiment 6, repeatable; or one of agents' conversations for 1 and 3. Formats: docs/simulator.md",
+            help="Extra trace for experiment 6, repeatable; or one of agents' conversations for 1 and 3. See docs/internals/simulator.md",
             show_default=False,
         ),
     ] = None,

@@ -64,7 +64,7 @@ def conclude(runner: SpecRunner, setup: Setup, seeds: Sequence[int], planes: Seq
 LIMITS = (
     "The killed process restarts after 10 s, as under a supervisor. Without a restart, a single-coordinator cluster stays down.",
     "A generation whose worker dies resumes elsewhere from its last token. This adds to end-to-end latency, not to TTFT.",
-    "Network partitions are not tested here; see docs/gossip.md.",
+    "Network partitions are not tested here; see docs/internals/gossip.md.",
 )
 
 

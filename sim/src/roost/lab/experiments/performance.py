@@ -63,7 +63,7 @@ def conclude(runner: SpecRunner, setup: Setup, seeds: Sequence[int], *, has_swee
 
 LIMITS = (
     "All requests have the same length and a steady mean rate. Use `roost simulate --trace` to replay real traces.",
-    "Overhead is not included: a coordinator needs a CPU core (make bench), and sidecars send gossip traffic (docs/gossip.md).",
+    "Overhead is not included: a coordinator needs a CPU core (make bench), and sidecars send gossip traffic (docs/internals/gossip.md).",
     "Larger clusters have shorter runs, so initial cold starts weigh more. Compare the modes at one size, not across sizes.",
 )
 

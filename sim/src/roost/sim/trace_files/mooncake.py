@@ -1,12 +1,13 @@
 """Parse requests in Mooncake's format, and in those that borrow its field names.
 
 Mooncake's `timestamp` is in milliseconds, but Alibaba's Bailian traces and many logs have seconds there. The first rows decide the unit.
-If the whole trace then has a rate that suggests the other unit, it is rejected. `timestamp_ms` or `timestamp_s` states the unit.
+If the whole trace then has a rate that suggests the other unit, the reader gets a warning. `timestamp_ms` or `timestamp_s` states the unit.
 """
 
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from typing import Final
@@ -40,7 +41,10 @@ def read_requests(objects: Iterator[JsonFields], *, with_blocks: bool) -> Iterat
         blocks = _blocks(fields, prompt_tokens) if with_blocks and fields.has("hash_ids") else NO_BLOCKS
         yield fields.line, TracedRequest(model, prompt_tokens, output_tokens, blocks, arrival_s)
     if doubt := clock.doubt():
-        raise sample[0].error("timestamp", f"may be in seconds or milliseconds: {doubt}; rename it to timestamp_s or timestamp_ms")
+        # Earlier releases read such a trace, so this is no error.
+        unit = "seconds" if clock.is_in_seconds else "milliseconds"
+        remedy = "rename it to timestamp_s or timestamp_ms"
+        warnings.warn(f"the trace's timestamp is read as {unit}, but may have another unit: {doubt}; {remedy}", stacklevel=2)
 
 
 def _blocks(fields: JsonFields, prompt_tokens: int) -> BlockIds:
@@ -60,7 +64,7 @@ class _TraceClock:
         # A Bailian trace that was converted to milliseconds has no fractions.
         is_bailian = self._has_fractions and sample[0].has("parent_chat_id")
         is_unix = bool(numbers) and all(UNIX_SECONDS[0] <= number < UNIX_SECONDS[1] for number in numbers)
-        self._is_in_seconds = is_bailian or is_unix
+        self.is_in_seconds = is_bailian or is_unix
         self._count = 0
         self._earliest = math.inf
         self._latest = -math.inf
@@ -81,7 +85,7 @@ class _TraceClock:
         self._count += 1
         self._earliest = min(self._earliest, number)
         self._latest = max(self._latest, number)
-        return number if self._is_in_seconds else number / MS_PER_S
+        return number if self.is_in_seconds else number / MS_PER_S
 
     def doubt(self) -> str:
         """Return why the times that were read may have the other unit, or ""."""
@@ -89,7 +93,7 @@ class _TraceClock:
         if span <= 0:
             return ""
         mean_gap = span / (self._count - 1)
-        if self._is_in_seconds:
+        if self.is_in_seconds:
             is_doubtful = mean_gap >= DOUBTFUL_GAP
         elif self._has_fractions:
             is_doubtful = mean_gap < DOUBTFUL_GAP and span < MAX_DOUBTFUL_SPAN

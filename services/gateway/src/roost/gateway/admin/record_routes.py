@@ -1,4 +1,4 @@
-"""The JSON routes that read the records. A client's key gets only its own. docs/usage.md lists them."""
+"""The JSON routes that read the records. A client's key gets only its own. docs/reference/http.md lists them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The JSON routes that manage the cluster, for the HTTP API (/admin/v1/) and for the console. docs/managing.md lists them."""
+"""The JSON routes that manage the cluster, for the HTTP API (/admin/v1/) and for the console. docs/reference/http.md lists them."""
 
 from __future__ import annotations
 

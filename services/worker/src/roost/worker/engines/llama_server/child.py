@@ -42,7 +42,7 @@ def with_cpu_batch_size(command: Message) -> Message:
 def parameters_of(command: Message) -> xllamacpp.CommonParams:
     """Build llama.cpp's server parameters from the worker's message that names the model to load and its settings.
 
-    Each departure from llama-server's defaults has a row in docs/llama-cpp.md, which the parity test checks.
+    Each departure from llama-server's defaults has a row in docs/reference/llama-cpp.md, which the parity test checks.
     """
     parallel, threads, layers = get_int(command, "parallel"), get_int(command, "threads"), get_int(command, "n_gpu_layers")
     parameters = xllamacpp.CommonParams()
