@@ -109,6 +109,10 @@ def test_a_file_that_is_added_to_the_folder_is_served_and_commands_in_the_contai
     write_tiny_gguf(Path(stack.settings["ROOST_MODELS_FOLDER"], "later.gguf")).chmod(0o644)
     eventually(lambda: "later" in stack.execute("models") or None, what="the new file is listed")
     assert stack.execute("generate", "later", "Hi", "--max-tokens", "4").strip()
+    if shutil.which("grpcurl", path=SEARCH_PATH):
+        [line] = re.findall("^grpcurl .*", (WORKSPACE / "docs/deploy/compose.md").read_text(), re.MULTILINE)
+        line = line.replace('"mine"', '"later"').replace(":9080", f":{stack.port('ROOST_GRPC_PORT')}")
+        assert '"content"' in succeed("bash", "-c", line, environment={"PATH": SEARCH_PATH})
     assert stack.execute("logs", "later")
     assert all(worker in stack.execute("keys", "list") for worker in WORKERS)
     assert "later" in stack.execute("state", service="coordinator")

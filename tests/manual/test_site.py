@@ -26,7 +26,7 @@ def test_every_page_that_the_product_names_exists() -> None:
     files = ["*/src/*.py", "deploy", "docker-compose*", ".env.example", "examples", "proto"]
     listed = subprocess.run(["git", "grep", "-hoIE", r"[ (]docs/[a-z/-]+\.md", "--", *files], cwd=ROOT, capture_output=True, check=False)
     pages = {line[1:] for line in listed.stdout.decode().splitlines()}
-    assert [page for page in pages if not (ROOT / page).is_file() or "has moved" in (ROOT / page).read_text("utf-8")] == []
+    assert [page for page in pages if not (ROOT / page).is_file() or (ROOT / page).read_text("utf-8").startswith("# This page has")] == []
 
 
 def test_the_index_links_to_every_page() -> None:

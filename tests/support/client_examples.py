@@ -17,8 +17,6 @@ from local_cluster import clean_environment
 ROOT = Path(__file__).parents[2]
 _PAGES = "".join((ROOT / f"docs/{page}.md").read_text("utf-8") for page in ("call/http", "call/proxies", "reference/integrations"))
 EXAMPLES = dict(re.findall(r"<!-- example: (\S+) -->\n```\w+\n(.*?)```", _PAGES, re.DOTALL))
-    re.findall(r"<!-- example: (\S+) -->\n```\w+\n(.*?)```", (ROOT / "docs/reference/integrations.md").read_text("utf-8"), re.DOTALL)
-)
 _PORT = re.compile(r"(127\.0\.0\.1(?::|, port_value: ))(\d+)")
 
 
