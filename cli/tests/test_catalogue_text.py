@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import tomllib
 from pathlib import Path
@@ -12,8 +13,10 @@ from hub_folders import write_folder
 from tiny_gguf import write_tiny_gguf
 
 from roost.cli.catalogue_text import build_entry, with_models, without_model
+from roost.cli.doctor.findings import check_served
 from roost.cli.doctor.probes import _check_catalogue
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
+from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField, UnknownModel
 
 EXAMPLES = sorted((Path(__file__).parents[2] / "examples").glob("*.toml"))
@@ -112,11 +115,12 @@ async def test_a_new_entry_of_a_reasoning_model_gets_its_parser(tmp_path, roost,
         (("--", "--gpu-memory-utilization", "90"), "--gpu-memory-utilization"),
         (("--", "--max-model-len", "--enforce-eager"), "--max-model-len"),
         (("--", "--max-model-len", "-1", "--gpu-memory-utilization=0.95", "--host", "127.0.0.1"), ""),
-        (("--set", "gpus=2", "--", "-tp", "4"), "4 GPUs"),
-        (("--set", "gpus=4", "--", "--tensor-parallel-size=2"), "2 GPUs"),
+        (("--set", "gpus=2", "--", "-tp", "4"), "for 4"),
+        (("--set", "gpus=4", "--", "--tensor-parallel-size=2"), "for 2"),
         (("--set", "gpus=4", "--", "-tp", "2", "-pp", "2"), ""),
         (("--set", "gpus=4", "--", "-pp", "2"), ""),
         (("--set", "limits.context_tokens=8192", "--", "--max-model-len=4096"), "8192"),
+        (("--set", "limits.context_tokens=512", "--", "--max-model-len", "4096"), "512"),
         (("--set", "limits.context_tokens=8192", "--", "--max-model-len", "8192"), ""),
         (("--", "--chat-template", "/no/chat.jinja"), "/no/chat.jinja"),
         (("--set", "options.program=/no/vllm"), "/no/vllm"),
@@ -188,3 +192,14 @@ async def test_a_path_that_is_not_a_regular_file_is_left_unchanged(tmp_path: Pat
         assert expected in rejected.err
     assert (tmp_path / "pipe").is_fifo()
     assert names_in(tmp_path) == ["circle", "pipe"]
+
+
+async def test_add_warns_of_a_relative_folder_that_is_not_there(tmp_path, monkeypatch, roost):
+    monkeypatch.chdir(tmp_path)
+    added = await roost("models", "add", "m", "--preset", "vllm", "--source", "path:weights/typo")
+    assert (added.code, "warning" in added.err, "weights/typo" in added.err) == (0, True, True)
+
+
+def test_doctor_warns_of_a_running_clusters_contradictory_entry():
+    entry = ConfigEntry("model", "m", json.dumps({"preset": "vllm", "source": "hf:a/b", "gpus": 1, "args": ["-tp", "2"]}), workers=("w",))
+    assert ["gpus" in each.problem for each in check_served([entry])] == [True]

@@ -72,7 +72,7 @@ def test_a_workers_own_model_shows_its_fit_before_and_after_its_load(cluster):
     assert all(fit["devices"][0][part] for part in ("weights_bytes", "kv_cache_bytes", "buffers_bytes"))
     assert fit["context_tokens"] < fit["max_context_tokens"] == 8192
     assert (fit["slots"], fit["wanted_slots"], fit["cache_tokens"]) == (4, 4, fit["context_tokens"])
-    assert "GPU 1" in cluster.roost("models", "show", "own")
+    assert "  GPU" in cluster.roost("models", "show", "own")
     cluster.roost("load", "own")
     assert fits(cluster, "own", "gpu")["gpu"].is_loaded
 

@@ -27,7 +27,7 @@ ROOT = Path(__file__).parents[2]
 INSTALL_S = 900.0
 MODEL = "smollm2-135m-instruct"
 CACHE = Path.home() / ".cache/roost/models"
-INIT, JOIN, USE, CERTIFY, ADD, MANAGE, *_ = re.findall(
+INIT, JOIN, USE, ADD, CERTIFY, REMOTE, MANAGE, *_ = re.findall(
     r"^```sh\n(.*?)^```", (ROOT / "docs/deploy/machines.md").read_text("utf-8"), re.DOTALL | re.MULTILINE
 )
 JOIN_LINE = r"roost join (\S+) (roost-join-(\w+)\S+)\n"
@@ -170,7 +170,8 @@ def test_three_commands_make_a_secure_cluster(machines):
 def test_one_command_on_another_machine_adds_a_model_to_every_worker(machines):
     first, second, third, laptop = machines
     operator, _, *chat = USE.splitlines()
-    credentials, add, create_key, remove = ADD.replace("FIRST_MACHINE", "10.77.0.1").splitlines()
+    add, create_key = ADD.splitlines()
+    credentials, remove = REMOTE.replace("FIRST_MACHINE", "10.77.0.1").splitlines()
     state = first.home / ".local/state/roost/cluster"
     write_tiny_gguf(laptop.home / "mine.gguf", only_words=True)
 

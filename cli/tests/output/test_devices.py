@@ -1,10 +1,12 @@
 """The lines of a ready message that name the device."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from roost.cli.output.devices import COMPOSE_MAC_STEP, COMPOSE_NVIDIA_STEP, INSTALL_STEP, device_lines
+from roost.cli.output.devices import COMPOSE_MAC_STEP, COMPOSE_NVIDIA_STEP, INSTALL_STEP, device_lines, ready_lines
 from roost.cluster.gpu_status import GpuStatus, remedy_for
-from roost.cluster.worker_state import WorkerState
+from roost.cluster.worker_state import Liveness, WorkerState
 
 
 def worker(name, state, names="", problem=""):
@@ -47,3 +49,10 @@ def test_no_workers_give_no_lines():
 def test_any_message_of_a_driver_fits_a_report():
     status = GpuStatus.of("lost", [f"card {number}" for number in range(64)], "\x1b[31mfäiled\n" * 100)
     assert all(line.isprintable() for line in device_lines([worker("a", *status)], is_compose=False))
+
+
+@pytest.mark.parametrize(("engines", "needs_build"), [(["command"], False), (["command", "llama-server"], True)])
+def test_only_a_model_on_the_bundled_llama_cpp_needs_its_gpu_build(engines, needs_build):
+    models = [SimpleNamespace(model=SimpleNamespace(group=None, is_simulated=False, engine=engine)) for engine in engines]
+    workers = [SimpleNamespace(state=worker("w", "needs_build", "NVIDIA L4"), liveness=Liveness.LIVE)]
+    assert (INSTALL_STEP in ready_lines(SimpleNamespace(models=models, workers=workers))) is needs_build

@@ -121,3 +121,12 @@ def test_a_folder_gives_the_conversations_of_its_visible_json_files(tmp_path: Pa
     for name, conversation in zip("ab", CONVERSATIONS, strict=True):
         (folder / f"{name}.json").write_text(json.dumps(conversation, indent=2))
     assert read_prefix_trace(folder) == read_prefix_trace(written(tmp_path, CONVERSATIONS))
+
+
+@pytest.mark.parametrize(
+    "fields", [{"block_size": 0}, {"block_size": "auto"}, {"block_size": 4096}, {"model": "m" * 200}, {"model": {"id": 1}}]
+)
+def test_a_model_or_block_size_that_earlier_releases_ignored_refuses_no_trace(tmp_path: Path, fields: dict[str, object]) -> None:
+    path = tmp_path / "trace.jsonl"
+    path.write_text(json.dumps({"timestamp": 0, "input_length": 1000, "output_length": 5, "hash_ids": [1, 2], **fields}))
+    assert [(each.model, each.prompt_tokens) for each in read_prefix_trace(path).requests] == [("model", 1000)]

@@ -29,6 +29,9 @@ async def add_reasoning_parser(entry: dict[str, object], *, is_for_cluster: bool
     model = None if missing_extra("roost.worker") else await _read(str(preset), str(source))
     if model is None and not is_for_cluster and _names_no_folder(str(source)):
         return ""  # that gets a warning of its own
+    folder = str(source).removeprefix("path:")
+    if model is None and not is_for_cluster and folder != source and not os.path.isdir(os.path.expanduser(folder)):  # noqa: PTH111, PTH112, ASYNC240
+        return f"warning: {folder} is not a folder here, so a worker will look for it in its models folder"
     if model is None:
         return "Its config.json cannot be read from here. Once it has run, `roost doctor` says whether it needs a reasoning parser."
     added = reasoning_args(model.parsers, list(map(str, args)))

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from typer.core import TyperOption
-
 from roost.cli.exits import exit_codes_help
 from roost.cli.typed_options import TypedGroup
 
@@ -99,5 +97,7 @@ class RootGroup(TypedGroup):
                 yield f"\n{title}:"
                 yield from (f"  {name:<12} {section[name]}" for name in installed)
         yield "\nOptions:"
-        yield from (f"  {', '.join(each.opts)}" for each in self.get_params(ctx) if isinstance(each, TyperOption))
+        for option in self.get_params(ctx):
+            summary = (getattr(option, "help", "") or "").partition(",")[0].rstrip(".")
+            yield f"  {', '.join(option.opts):<21} {summary}"
         yield f"\n{exit_codes_help()}"

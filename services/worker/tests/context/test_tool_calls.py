@@ -255,10 +255,9 @@ async def test_agents_whose_calls_always_overlap_get_a_larger_cache_once_one_was
         first = Chat(running, "x" * 1000, **AGENT)
         await eventually(lambda: FILE[0].encode() in first.body)
         meter.set_pace(0.5)  # the call would now outlast the test
-        core.sizer.demand["m"].record_wait(0, 1e6)
+        core.sizer.demand["m"].record_wait(0, 2e6)
         second = Chat(running, "y" * 1000, **AGENT)
-        await eventually(lambda: core.slots.waits.waiting)
-        await Chat(running, max_tokens=1).task
+        await eventually(lambda: core.cache.get("m").is_growing)
         assert (first.task.done(), core.loads) == (False, 1)
         meter.set_pace(0)
         assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2

@@ -12,6 +12,7 @@ from roost.client.results import ClusterState, ModelForecast, ModelSnapshot, Wor
 from roost.cluster.config_entries import FAILED, ConfigEntry
 from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
+from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.replica_names import label_of, model_of
 from roost.cluster.models.replicas import labelled
 from roost.cluster.problems import is_overdue
@@ -233,8 +234,10 @@ def check_changes(status: GetConfigStatusResponse) -> Iterator[Finding]:
 
 
 def check_served(models: Sequence[ConfigEntry]) -> Iterator[Finding]:
-    """Report each model that no connected worker serves."""
+    """Report each model that no connected worker serves, or whose server has doubtful arguments."""
     for model in models:
+        for why in argument_warnings(model.name, model.settings):
+            yield warning(why, "correct that entry")
         if model.standby and not model.workers:
             worker = model.standby[0]
             problem = f"{model.name} has only a standby ({worker}: {model.refusals[worker]})"

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from roost.client.results import ClusterState
-from roost.cluster.gpu_status import GPU_LOST, GPU_NEEDS_BUILD, GPU_NONE, GpuStatus, describe_device, remedy_for
-from roost.cluster.model_spec import OPENAI
+from roost.cluster.gpu_status import GPU_LOST, GPU_NEEDS_BUILD, GPU_NONE, GPU_READY, GpuStatus, describe_device, remedy_for
+from roost.cluster.model_spec import COMMAND, OPENAI
 from roost.cluster.names import printable
 from roost.cluster.worker_state import Liveness, WorkerState
 
@@ -37,7 +38,10 @@ def ready_lines(cluster: ClusterState, worker: str = "") -> list[str]:
     if models and all(model.engine == OPENAI for model in models):
         return ["Device: chosen by the models' own servers"]
     live = [each.state for each in cluster.workers if each.liveness is Liveness.LIVE]
-    return device_lines([state for state in live if worker in ("", state.node_id)], is_compose=False)
+    states = [state for state in live if worker in ("", state.node_id)]
+    if models and all(model.engine in (COMMAND, OPENAI) for model in models):  # none of them needs a GPU build of Roost's llama.cpp
+        states = [replace(state, gpu_state=GPU_READY) if state.gpu_state == GPU_NEEDS_BUILD else state for state in states]
+    return device_lines(states, is_compose=False)
 
 
 def _steps(status: GpuStatus, *, is_compose: bool) -> list[str]:

@@ -53,10 +53,12 @@ def _shape(fit: ModelFit) -> str:
 
 def _rows(fit: ModelFit) -> Iterator[str]:
     rows = [["", "WEIGHTS", "KV CACHE", "BUFFERS", "TOTAL"] if fit.layers else ["", "TOTAL"]]
+    gpus = sum(device.is_gpu for device in fit.devices)
     for number, device in enumerate(fit.devices, 1):
+        gpu = "GPU" if gpus == 1 else f"GPU {number}/{gpus}"  # the worker picks the cards at each load
         parts = device.weights_bytes, device.kv_cache_bytes, device.buffers_bytes
-        rows.append([f"GPU {number}" if device.is_gpu else "RAM", *map(size_text, (*parts, sum(parts)) if fit.layers else [sum(parts)])])
-    return (name.ljust(6) + "".join(cell.rjust(10) for cell in cells) for name, *cells in rows)
+        rows.append([gpu if device.is_gpu else "RAM", *map(size_text, (*parts, sum(parts)) if fit.layers else [sum(parts)])])
+    return (name.ljust(7) + "".join(cell.rjust(10) for cell in cells) for name, *cells in rows)
 
 
 def _lost_slots(fit: ModelFit) -> Iterator[str]:

@@ -49,7 +49,8 @@ def machine_view(state: ClusterState) -> Group:
     for worker in state.workers:
         used = size_text(worker.state.memory_used_bytes) if worker.state.memory_used_bytes else "0"
         parts.append(Text(f"Loaded: {residents_text(worker)}"))
-        parts.append(Text(f"Memory: {used} of {size_text(worker.state.memory_capacity_bytes)}"))
+        if not worker.state.pools:  # their table also counts each process's own memory on a GPU, so a total would differ
+            parts.append(Text(f"Memory: {used} of {size_text(worker.state.memory_capacity_bytes)}"))
         tables = [pools_table([worker])] if worker.state.pools else []
         if worker.state.stored:
             tables.append(tiers_table([worker]))

@@ -28,6 +28,7 @@ from roost.client.admin import AdminClient, uploaded_name
 from roost.client.removal import find_entry, remove_model
 from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, PENDING, WORKER, ConfigEntry
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
+from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
@@ -156,6 +157,7 @@ def show(
             verdicts = _verdicts(entry, is_one_machine=is_one_machine)
             settings = "\n".join([f"# origin: {origin}{changed}", *file, text, *verdicts]).strip()
             print(printable("\n".join([settings, *command_lines(description), *fit_lines(fits, is_one_machine=is_one_machine)])))
+            show_warnings(argument_warnings(entry.name, entry.settings))
         else:
             rows = table("NAME", "ORIGIN", "SOURCE", "SIZE", *(("PROBLEM",) if is_one_machine else ("CAN SERVE", "CANNOT")))
             for entry in entries:

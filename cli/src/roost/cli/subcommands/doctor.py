@@ -100,7 +100,8 @@ def doctor(
             async with connection.client(timeout_s=timeout) as client:
                 status = await client.admin.status()
                 findings += [*check_database(status), *check_changes(status)]
-                findings += check_served(await client.admin.entries(MODEL))
+                served = check_served(await client.admin.entries(MODEL))
+                findings += [each for each in served if not any(each.problem in other.problem for other in findings)]  # as from its file
                 findings += await check_reasoning_parsers(client)
         if not as_json:
             for each in gpus:

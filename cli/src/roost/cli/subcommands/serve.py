@@ -54,7 +54,8 @@ def serve(
             metavar="[MODELS...]",
             help="GGUF files, folders of them and hub names such as hf:ORG/REPO:Q4_K_M, or one models.toml. Files and folders "
             "are reloaded when they change, and a hub model is kept until `roost models remove`. Without a path: also the models of "
-            "Ollama, LM Studio, llama.cpp and the Hugging Face cache, and the built-in ones; beside a hub name, only on loopback.",
+            "Ollama, LM Studio, llama.cpp and the Hugging Face cache, and the built-in ones. With hf:NAME and a --host other than "
+            "loopback, those programs' folders are not served.",
             show_default=False,
         ),
     ] = None,
@@ -86,7 +87,7 @@ def serve(
         str | None,
         host_option("Bind address of the HTTP API; 0.0.0.0 admits other machines. Default: 127.0.0.1, where all other ports stay."),
     ] = None,
-    port: Annotated[int | None, port_option("--port", "Port of the HTTP API; 0: any free port. Default: 8080.")] = None,
+    port: Annotated[int | None, port_option("--port", "Port of the HTTP API (8080), or 0 for any. gRPC gets it + 1000.")] = None,
     console_port: Annotated[
         int | None, port_option("--console-port", "Port of the web console and /metrics. Default: 9180, or a free port if that is in use.")
     ] = None,

@@ -54,7 +54,7 @@ class CoordinatorSettings(SchedulerSettings):
     max_workers: int = Field(default=20_000, ge=1, le=1_000_000, description="maximum known workers; further ones are rejected")
     tenants: Path | None = Field(
         default=None,
-        description="file of per-tenant limits and fair-share weights, reloaded when it changes; empty to disable tenants",
+        description="file of per-tenant limits and fair-share weights, reloaded when it changes; the database's tenants apply too",
     )
     database: str = Field(
         default="",

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import chain, islice
 from typing import Final
 
@@ -16,6 +17,7 @@ from roost.sim.prefix_trace import TracedRequest
 from roost.sim.prefixes import BlockIds
 from roost.sim.trace_files.cells import model_name
 from roost.sim.trace_files.json_fields import JsonFields
+from roost.sim.trace_files.table import UnreadableTrace
 
 BLOCK_TOKENS: Final = 512
 NO_BLOCKS: Final = BlockIds((), BLOCK_TOKENS)
@@ -35,7 +37,7 @@ def read_requests(objects: Iterator[JsonFields], *, with_blocks: bool) -> Iterat
     clock = _TraceClock(sample)
     for fields in chain(sample, objects):
         arrival_s = clock.arrival_s(fields)
-        model = fields.parsed("model", model_name) if fields.text("model") else ""
+        model = _model(fields)
         prompt_tokens = fields.count("input_length")
         output_tokens = fields.count("output_length")
         blocks = _blocks(fields, prompt_tokens) if with_blocks and fields.has("hash_ids") else NO_BLOCKS
@@ -48,11 +50,20 @@ def read_requests(objects: Iterator[JsonFields], *, with_blocks: bool) -> Iterat
 
 
 def _blocks(fields: JsonFields, prompt_tokens: int) -> BlockIds:
-    block_tokens = fields.count("block_size") if fields.has("block_size") else BLOCK_TOKENS
-    if not block_tokens:
-        raise fields.error("block_size", "must be 1 or more")
-    blocks = fields.blocks(prompt_tokens, block_tokens)
-    return blocks if block_tokens == BLOCK_TOKENS else blocks.scoped(f"blocks of {block_tokens}")
+    """Read a row's ids. A `block_size` that does not fit them is ignored, as earlier releases ignored any."""
+    with suppress(UnreadableTrace):
+        block_tokens = fields.count("block_size") if fields.has("block_size") else BLOCK_TOKENS
+        if block_tokens not in (0, BLOCK_TOKENS):
+            return fields.blocks(prompt_tokens, block_tokens).scoped(f"blocks of {block_tokens}")
+    return fields.blocks(prompt_tokens, BLOCK_TOKENS)
+
+
+def _model(fields: JsonFields) -> str:
+    """Read a row's model. A value that is no name is ignored, as earlier releases ignored any."""
+    text = fields.text("model")
+    with suppress(ValueError):
+        return "" if not text or text.startswith(("{", "[")) else model_name(text)
+    return ""
 
 
 class _TraceClock:

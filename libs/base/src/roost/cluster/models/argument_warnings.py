@@ -51,14 +51,14 @@ def _contradictions(words: list[str], entry: Mapping[str, object]) -> Iterator[s
     gpus, flags = entry.get("gpus"), parallel_flags_of(words)
     is_exact = flags.has_tensor_size  # otherwise tensor parallelism gets the GPUs that are left
     if isinstance(gpus, int) and flags.gpus and (flags.gpus > max(1, gpus) or (is_exact and flags.gpus < gpus)):
-        yield f"the parallel flags use {flags.gpus} GPUs, but `gpus` is {gpus}; remove `gpus`, and it follows the flags"
+        yield f"`gpus` is {gpus}, but the parallel flags ask for {flags.gpus}; remove `gpus`, and it follows the flags"
     limits = entry.get("limits")
     context_tokens = limits.get("context_tokens") if isinstance(limits, Mapping) else None
     split = [part for word in words for part in word.split("=", 1)]
     for flag, value in pairwise(split):
         is_context = flag.replace("_", "-") in _CONTEXTS and re.fullmatch("[0-9]{1,10}", value)
-        if is_context and isinstance(context_tokens, int) and int(value) < context_tokens:
-            yield f"{flag} is {value}, but limits.context_tokens promises callers {context_tokens}; remove one of them"
+        if is_context and isinstance(context_tokens, int) and int(value) != context_tokens:
+            yield f"{flag} {value} overrides limits.context_tokens, which is {context_tokens}; remove one of them"
 
 
 def _problems(words: list[str], options: Mapping[str, object], name: str) -> Iterator[str]:

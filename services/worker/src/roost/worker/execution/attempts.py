@@ -163,7 +163,6 @@ class RequestAttempts:
             if run.is_queued:
                 fingerprint = model.fingerprint
                 await self._wait_in_queue(run)
-                await self._grow_after_calls(run, None if paused is None else paused.shortage)
                 model = await self._ready_model(run)
                 self._check_same_model(run, loaded, difference(fingerprint, model.fingerprint))
                 if not job.has_output:
@@ -217,8 +216,8 @@ class RequestAttempts:
             )
             run.is_queued = True
         elif shortage.is_for_tool_calls and response is not None:
+            response.may_evict = True
             run.is_queued = self._grow_for_tool_calls(job, shortage, now)
-            response.may_evict = not (run.is_queued and shortage.delays_restart)  # after that wait it asks again
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
             run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, shortage.max_restart_s, now)
@@ -229,21 +228,15 @@ class RequestAttempts:
 
     def _grow_for_tool_calls(self, job: Job, shortage: Shortage, now: float) -> bool:
         """Get a cache in which no agent's call is held, if that costs less than the holds would. Return whether the job is queued."""
-        max_restart_s = self._core.expected.hold_s(job.replica) - shortage.lost_s
+        worth_s = self._core.expected.hold_s(job.replica)
         if shortage.delays_restart:
-            step_s = self._core.expected.step_s(job.replica)
-            return self._resizer.wait_for_calls(job, shortage.own_tokens, max_restart_s, step_s, now)
+            # Busy agents' calls always overlap, so the restart must wait about one step for them. Only past holds pay for that.
+            held_s = self._core.sizer.demand[job.replica].waited_s
+            worth_s = min(worth_s, held_s - self._core.expected.step_s(job.replica))
+        max_restart_s = worth_s - shortage.lost_s
         return self._resizer.grow_if_quick(
             job, shortage.own_tokens, max_restart_s, now, pauses_others=True, wanted_tokens=shortage.wanted_tokens
         )
-
-    async def _grow_after_calls(self, run: AdmittedRequest, shortage: Shortage | None) -> None:
-        """Restart the model for a request that has waited for other agents' calls, also if they are between two steps now."""
-        if shortage is None or not (shortage.is_for_tool_calls and shortage.delays_restart):
-            return
-        need = CacheNeed(likely=shortage.own_tokens, ample=shortage.wanted_tokens)
-        if self._resizer.prepare(run.job, need, self._clock()):
-            await self._wait_in_queue(run)
 
     def _after_cut(self, run: AdmittedRequest, loaded: ModelSpec, fingerprint: str) -> None:
         """Handle a response that has ended at its length on an engine that does not pause. If it can, it goes on as after a failover."""

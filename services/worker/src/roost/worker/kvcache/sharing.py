@@ -30,6 +30,8 @@ def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | N
     if not (claim.offers_tools and claim.may_grow):
         return None
     running = [each for each in table.active() if not each.request.use.is_background]
+    if any(not each.is_continuable and not (each in running and each.request.claim.offers_tools) for each in table.active()):
+        return None  # a restart would wait for a response that may take far longer than an agent's step
     claims = [claim, *(each.request.claim for each in running if each.request.claim.offers_tools)]
     limit = table.layout.context_limit
     cells = sum(min(limit, each.cells_for(min(each.max_tokens or LONG_TOKENS, LONG_TOKENS))) for each in claims)

@@ -129,18 +129,6 @@ class ModelResizer:
         needs = [CacheNeed(likely=each) for each in (wanted_tokens, tokens) if each]
         return any(self._fits_free_memory(job.replica, need, now) and self.grow(job, need, now) for need in needs)
 
-    def wait_for_calls(self, job: Job, tokens: int, max_restart_s: float, step_s: float, now: float) -> bool:
-        """Let an agent's job wait for the tool calls that are streaming, so that the model can restart with `tokens`. Return whether.
-
-        Busy agents' calls always overlap, so a restart would otherwise never come. The wait takes about one step, `step_s`. It is made
-        only once calls have been held for that long, since the others may be about to end their tasks.
-        """
-        demand = self._sizer.demand[job.replica]
-        if job.is_background or demand.waited_s < step_s or self._restart_s(job.replica) > max_restart_s:
-            return False
-        need = CacheNeed(likely=tokens)
-        return self._fits_free_memory(job.replica, need, now) and self.wait_to_grow(job, need, now)
-
     def _fits_free_memory(self, name: str, need: CacheNeed, now: float) -> bool:
         options = self._sizer.options_of(name)
         return options is not None and not self._sizer.for_restart(name, options, need, now).shrunk
