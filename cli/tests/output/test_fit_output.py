@@ -11,13 +11,13 @@ def test_equal_workers_share_a_table_that_says_what_goes_to_ram():
     fits = [ModelFit(worker=name, devices=DEVICES, slots=1, layers=48, gpu_layers=40, host_expert_bytes=11 * GB) for name in ("w1", "w2")]
     _, title, _, gpu, ram, rest = fit_lines(fits)
     assert "w1, w2" in title
-    assert (gpu.split()[2::2], ram.split()[0]) == (["5.0", "2.0", "1.0", "8.0"], "RAM")
+    assert (gpu.split()[1::2], ram.split()[0]) == (["5.0", "2.0", "1.0", "8.0"], "RAM")
     assert ("8 of 48" in rest, "11.0 GB" in rest) == (True, True)
 
 
 def test_a_server_with_unknown_parts_shows_only_totals():
     *_, gpu, ram = fit_lines([ModelFit(worker="w", devices=DEVICES, slots=64)])
-    assert (gpu.split(), ram.split()) == (["GPU", "1", "8.0", "GB"], ["RAM", "13.0", "GB"])
+    assert (gpu.split(), ram.split()) == (["GPU", "8.0", "GB"], ["RAM", "13.0", "GB"])
 
 
 def test_a_worker_without_figures_is_named_only_if_it_has_a_problem():
