@@ -20,6 +20,7 @@ from dashboards.expressions import (
 )
 from dashboards.overview import ANNOTATIONS, MODEL, PROCESSES
 from dashboards.panels import Dashboard, Panel, PanelKind, Query, Row
+from dashboards.problems import DEAD_WORKERS
 
 _ALIVE: Final = selector("roost_gossip_members", 'status="alive"')
 _NO_SIDECARS: Final = "no sidecars"
@@ -199,7 +200,7 @@ HARDWARE: Final = Row(
             "Problems by worker",
             "When each worker was dead, silent or unreachable, had lost a GPU, or had an overdue load. The schedulers report this.",
             "short",
-            (Query(f"clamp_max({maximum('roost_worker_problem', 'worker', 'problem')}, 1)", "{{worker}}: {{problem}}"),),
+            (Query(f"clamp_max({maximum('roost_worker_problem', 'worker', 'problem')}, 1) or {DEAD_WORKERS}", "{{worker}}: {{problem}}"),),
             PanelKind.TIMELINE,
             states=((1, "problem", "red"),),
             no_data_text="none seen",

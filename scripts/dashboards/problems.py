@@ -46,7 +46,9 @@ _OTHERS: Final = {
 _REPORTED: Final = selector("roost_worker_problem", filters=f'{FILTERS}, model=~"$model|"')
 # A sidecar that is cut off takes all others for dead, so sidecars count only while no coordinator is scraped.
 _OVERRULED: Final = f"roost_gossip_members and on () {selector('roost_worker_alive')}"
+DEAD_WORKERS: Final = labelled(f"1 - {maximum('roost_worker_alive', 'worker')} > 0", "problem", problems.DEAD)
 _QUERIES: Final = (
+    DEAD_WORKERS,
     f"max by (problem, worker, model) ({_REPORTED} unless on ({', '.join(TARGET)}) ({_OVERRULED}))",
     *(labelled(query, "problem", text) for text, query in _OTHERS.items()),
 )

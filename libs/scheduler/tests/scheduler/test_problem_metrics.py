@@ -1,9 +1,10 @@
 import random
+from types import SimpleNamespace
 
 from prometheus_client import CollectorRegistry
 
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import WorkerState
+from roost.cluster.worker_state import Liveness, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.inputs import Reported
@@ -23,3 +24,10 @@ def test_only_unplanned_restarts_count_and_only_for_a_while():
 
     assert [restarts_after(1, 0), restarts_after(2, 1), restarts_after(3, 2, is_draining=True), restarts_after(4, 3)] == [None, 1, 2, 2]
     assert restarts_after(4, 2 + RESTARTS_WINDOW_S, sequence=9) is None
+
+
+def test_a_dead_worker_leaves_no_gauge_at_its_last_value():
+    registry = CollectorRegistry()
+    entry = SimpleNamespace(state=WorkerState("w", epoch=1), liveness=Liveness.DEAD)
+    ProblemMetrics(registry).measure({"w": entry}, 0.0)
+    assert [sample for family in registry.collect() for sample in family.samples] == []

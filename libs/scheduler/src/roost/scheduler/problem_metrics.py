@@ -8,7 +8,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry
 
-from roost.cluster.problems import KINDS, RESTARTED, problems_of
+from roost.cluster.problems import DEAD, KINDS, RESTARTED, problems_of
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.service.telemetry.collectors import SnapshotGauge
 from roost.service.telemetry.labels import BoundedLabels
@@ -20,7 +20,8 @@ class ProblemMetrics:
     """A worker that stops in good order leaves the view, so only its other restarts count."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        text = f"1 while a worker has a problem: {', '.join(KINDS)}. For the last, its unplanned restarts in 10 minutes."
+        kinds = [kind for kind in KINDS if kind != DEAD]
+        text = f"1 while a worker has a problem: {', '.join(kinds)}. For the last, its unplanned restarts in 10 minutes."
         self._gauge = SnapshotGauge("roost_worker_problem", text, ("worker", "problem", "model"), registry)
         self._models = BoundedLabels()
         self._epochs: dict[str, int] = {}  # of the workers that were not draining
@@ -33,7 +34,8 @@ class ProblemMetrics:
         values: dict[tuple[str, ...], float] = {(name, RESTARTED, ""): count for name, count in restarts.items()}
         for name, entry in entries.items():
             for kind, model in problems_of(entry.state, entry.liveness):
-                values[name, kind, model and self._models.label_for(model)] = 1
+                if kind != DEAD:  # `roost_worker_alive` says that, and every gauge of a worker that is gone stays at 0
+                    values[name, kind, model and self._models.label_for(model)] = 1
         self._gauge.set(values)
 
     def _find_restarts(self, entries: Mapping[str, WorkerEntry], now: float) -> None:
