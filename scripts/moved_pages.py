@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from pathlib import PurePosixPath
+import re
+from pathlib import Path, PurePosixPath
 from typing import Final
 
 _ALERTS: Final = "operate/alerts.md"
@@ -27,6 +28,7 @@ MOVED: Final = {
     "gossip.md": {"gossip": "internals/gossip.md"},
     "gpus.md": {"install": "models/gpus.md", "containers": "deploy/compose.md#use-the-gpu"},
     "guides/vllm.md": {"vllm": "models/vllm.md"},
+    "http-reference.md": {"routes": "reference/http.md#routes"},
     "managing.md": {"the-database": "operate/database.md", "models": "models/add.md", "keys-and-tenants": "operate/keys.md"},
     "operations.md": {
         "when-a-process-cannot-keep-up": f"{_ALERTS}#a-process-cannot-keep-up",
@@ -43,10 +45,13 @@ MOVED: Final = {
 }
 
 
-def moved_page(name: str) -> str:
-    """Return the text of a former page."""
+def moved_page(docs: Path, name: str) -> str:
+    """Return the text of a former page. That of the HTTP routes still lists them, for programs that read them there."""
     lines = ["# This page has moved", ""]
     for anchor, place in MOVED[name].items():
         link = os.path.relpath(place, PurePosixPath(name).parent)
         lines.append(f'- <a id="{anchor}"></a>[{anchor.replace("-", " ").capitalize()}]({link})')
+    if name == "http-reference.md":
+        routes = re.findall(r"`/v1/[\w/]+`", (docs / "reference/http.md").read_text("utf-8"))
+        lines += ["", ", ".join(sorted(set(routes)))]
     return "\n".join(lines) + "\n"
