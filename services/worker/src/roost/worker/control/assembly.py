@@ -349,7 +349,7 @@ class WorkerModels:
         return engine if engine_kind(name).is_external and isinstance(engine, ExternalEngine) else None
 
     async def _check_on_server(self, spec: ModelSpec) -> None:
-        if (engine := self._external_engine(spec.engine)) is not None:
+        if isinstance(engine := self.engines.get(spec.engine), OpenAIEngine):
             await engine.check(spec)
 
     def _measured(self, spec: ModelSpec, use: MemoryUse) -> None:
