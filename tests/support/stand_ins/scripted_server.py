@@ -25,7 +25,7 @@ class ScriptedHandler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         if self.path == "/v1/models":
-            self.reply({"data": [{"id": "upstream", "owned_by": self.server.owner, **self.server.listed}]})
+            self.reply({"data": [{"id": "upstream", "owned_by": self.server.owner, **dict(self.server.listed)}]})
         elif self.path == "/metrics":
             self.reply(b'vllm:cache_config_info{block_size="16",engine="0",num_gpu_blocks="27000"} 1.0\n')
         else:
@@ -66,6 +66,7 @@ class ScriptedHandler(BaseHTTPRequestHandler):
 class ScriptedServer(ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = 128
+    listed = ()  # further fields of its model's entry
 
     def handle_error(self, *_):
         """Ignore the connections that a killed worker resets."""
