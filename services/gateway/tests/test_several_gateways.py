@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -287,3 +288,16 @@ async def test_a_lone_turn_is_admitted_whatever_its_stored_context(cluster):
     async with hub() as running, gateway_client(cluster, running.port, request_memory=1_000_000) as http:
         previous = (await respond(http, "x" * 250_000)).json()["id"]
         assert (await respond(http, "2", previous_response_id=previous)).status_code == 200
+
+
+async def test_a_deletion_that_is_repeated_through_a_second_hub_succeeds():
+    holder = SharedResponses(ResponseStore(ResponseStoreLimits(), time.monotonic), links.HubLinks(), 0.0)
+    holder.local.put("shop", "r", STORED)
+
+    async def call_twice(peer, query):
+        await holder.answer(peer, query)  # this reply comes too late
+        return await holder.answer(peer, query)
+
+    hubs = SimpleNamespace(peers={"holder"}, reaches_all=True, call=call_twice)
+    caller = SharedResponses(ResponseStore(ResponseStoreLimits(), time.monotonic), hubs, 0.0)
+    assert [await caller.delete("shop", "r"), await caller.delete("shop", "r")] == [True, False]

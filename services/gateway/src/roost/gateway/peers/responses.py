@@ -78,11 +78,11 @@ class SharedResponses:
         query = PeerQuery(tenant=tenant, delete=response_id)
         # During a hand-over, two gateways hold the response.
         replies = await asyncio.gather(*(self._links.call(peer, query) for peer in self._links.peers))
-        if was_here or any(reply is not None and reply.is_done for reply in replies):
-            return True
-        if any(reply is None for reply in replies):
+        is_confirmed = was_here or any(reply is not None and reply.is_done for reply in replies)
+        if not is_confirmed and any(reply is None for reply in replies):
             raise HolderUnreachable
-        return False
+        # It existed, and is gone. A holder whose first reply came late has denied the repeated query.
+        return True
 
     def _delete_here(self, tenant: str, response_id: str) -> bool:
         self._deleted.append((tenant, response_id))  # a gateway that is stopping may be about to pass it here
