@@ -24,23 +24,30 @@ def is_served(subscribers: Subscribers, entry: ConfigEntry) -> bool:
 
 
 async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> None:
-    """Raise ChangeRefused if every connected worker says that it would not serve the entry, or is a standby that could not take over."""
+    """Raise ChangeRefused if every connected worker says that it would not serve the entry, or is a standby that could not take over.
+
+    A worker that does not answer is no reason to accept an entry that the others refuse. One of release 0.3.0 cannot answer.
+    """
     query = admin_pb2.WorkerQuery(objection_to=admin_pb2.ConfigEntry(**attributes(entry, "kind", "name", "settings_json", "details_json")))
     workers = subscribers.connected(WORKER)
     objections: dict[ConfigSubscriber, str] = {}
+    silent: dict[ConfigSubscriber, str] = {}
     has_willing_standby = False
     is_server_kept = False
     for start in range(0, len(workers), ASKED_AT_ONCE):
         asked = workers[start : start + ASKED_AT_ONCE]
         answers = await asyncio.gather(*(subscribers.ask(each, query, ANSWER_S) for each in asked))
         for worker, answer in zip(asked, answers, strict=True):
+            if answer.problem and not answer.text and worker.hello.version:
+                silent[worker] = answer.problem
+                continue
             if not (why := answer.text or worker.standby.get(entry.name)):
                 return
             objections[worker] = why
             has_willing_standby |= not answer.text
             is_server_kept |= answer.keeps_server
     if objections and (is_server_kept or not has_willing_standby):
-        raise _refusal(subscribers, entry.name, objections)
+        raise _refusal(subscribers, entry.name, objections | silent)
 
 
 def refusal_by_all(subscribers: Subscribers, name: str) -> ChangeRefused | None:
