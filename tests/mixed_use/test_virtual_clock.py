@@ -34,3 +34,8 @@ def test_no_seed_breaks_a_rule(first):
 @pytest.mark.parametrize("seed", [1])
 def test_a_seed_repeats_exactly(seed):
     assert play(seed, seed) == play(seed, seed)
+
+
+def test_a_gateway_that_loses_its_hub_still_waits_for_those_that_were_away():
+    """In this seed the others' links are reset, and during a lookup the gateway's own."""
+    assert play(2232, 2232)[0]["violations"] == []

@@ -198,7 +198,7 @@ class HubLinks:
                 link.close()
                 self._to_report.discard(link)
                 self._links.pop(address, None)
-                self._cut_off.update(link.roster.gateways)
+                self._cut_off.update(link.roster.gateways, link.roster.away)
                 self._note_change(address)
             if (task := asyncio.current_task()) is not None and task.cancelling():  # a call that fails meanwhile hides that
                 raise asyncio.CancelledError
