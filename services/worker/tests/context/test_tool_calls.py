@@ -83,6 +83,12 @@ def small_start(monkeypatch):
     monkeypatch.setattr(options, "MAX_START_TOKENS", 4096)
 
 
+@pytest.fixture
+def space_for_one_agent(monkeypatch):
+    """Plan no cache for agents that have not come."""
+    monkeypatch.setattr("roost.worker.core.memory.choice._tokens_with_spare", lambda *_: 0)
+
+
 def pauses_in(logs):
     return [line for line in logs if line["event"] in ("response_paused", "request_retried")]
 
@@ -223,7 +229,7 @@ async def test_agents_that_start_during_others_calls_stream_their_own(tmp_path, 
 
 
 @needs_meter
-async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path, meter, small_start, monkeypatch):
+async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path, meter, small_start, space_for_one_agent, monkeypatch):
     async def streams_beside(last_word):
         meter.set_pace(0.02)
         first = Chat(running, "x" * 1000, **AGENT)
@@ -235,8 +241,7 @@ async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path
         await asyncio.gather(first.task, second.task)
         return has_streamed
 
-    monkeypatch.setattr("roost.worker.core.memory.choice.SPARE_RAM_SHARE", 0.0)
-    monkeypatch.setattr("roost.worker.core.memory.choice.FREE_RAM_SHARE", 0.0)
+    monkeypatch.setattr("roost.worker.core.memory.tool_calls.OVERDUE_STEPS", 0)
     monkeypatch.setattr("roost.worker.core.memory.resizer.MIN_WAITED_S", 0.1)
     async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
         assert not await streams_beside(FILE[200])
@@ -245,9 +250,9 @@ async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path
 
 
 @needs_meter
-async def test_agents_whose_calls_always_overlap_get_a_larger_cache_once_one_was_held(tmp_path, meter, small_start, monkeypatch):
-    monkeypatch.setattr("roost.worker.core.memory.choice.SPARE_RAM_SHARE", 0.0)
-    monkeypatch.setattr("roost.worker.core.memory.choice.FREE_RAM_SHARE", 0.0)
+async def test_an_agent_waits_for_a_streaming_call_and_a_restart_while_short_requests_run(
+    tmp_path, meter, small_start, space_for_one_agent, monkeypatch
+):
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
     async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
         core = running.runtime.core
@@ -255,13 +260,37 @@ async def test_agents_whose_calls_always_overlap_get_a_larger_cache_once_one_was
         first = Chat(running, "x" * 1000, **AGENT)
         await eventually(lambda: FILE[0].encode() in first.body)
         meter.set_pace(0.5)  # the call would now outlast the test
-        core.sizer.demand["m"].record_wait(0, 2e6)
+        with capture_logs() as logs:
+            second = Chat(running, "y" * 1000, **AGENT)
+            await eventually(lambda: core.slots.waits.waiting)
+            await Chat(running, max_tokens=1).task
+            assert (first.task.done(), second.body, core.loads) == (False, b"", 1)
+            meter.set_pace(0)
+            assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
+        assert (core.loads, [line for line in logs if line["event"] == "tool_call_held"]) == (2, [])
+
+
+@needs_meter
+async def test_an_agent_stops_waiting_for_a_call_that_is_overdue(tmp_path, meter, small_start, space_for_one_agent, monkeypatch):
+    monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1.0)
+    monkeypatch.setattr("roost.worker.core.memory.tool_calls.HELD_STEPS", 1e6)
+    async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
+        meter.set_pace(0.02)
+        first = Chat(running, "x" * 1000, **AGENT)
+        await eventually(lambda: FILE[0].encode() in first.body)
+        meter.set_pace(0.5)
         second = Chat(running, "y" * 1000, **AGENT)
-        await eventually(lambda: core.cache.get("m").is_growing)
-        assert (first.task.done(), core.loads) == (False, 1)
+        await eventually(lambda: second.body)
+        assert (first.task.done(), running.runtime.core.loads) == (False, 1)
         meter.set_pace(0)
         assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
-        assert core.loads == 2
+
+
+async def test_a_chat_takes_no_more_ram_than_one_whole_context(tmp_path):
+    async with serving(tmp_path, TEXT, trained=32_768) as running:
+        await Chat(running, "x" * 20_000, max_tokens=32_000).answer()
+        one_context = running.runtime.core.sizer.options_of("m").sizes.covering(32_768)
+        assert running.runtime.core.cache.get("m").holding.size_bytes <= one_context.holding.size_bytes
 
 
 async def test_a_lone_agent_takes_little_more_ram_than_one_whole_context(tmp_path):

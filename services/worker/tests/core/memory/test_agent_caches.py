@@ -48,11 +48,81 @@ def test_a_model_that_a_chat_has_loaded_restarts_once_if_its_gpu_has_space_for_m
     assert (world.running("m").tokens >= 4 * TURN) is (loads == 2)
 
 
-@pytest.mark.parametrize(("ram", "has_space"), [(200_000, False), (2_000_000, True)])
-def test_only_plentiful_ram_is_taken_for_agents_that_have_not_come(ram, has_space):
-    world = MemoryWorld({"m": 35_000}, ram=ram)
+# In tokens of its own KV cache, Qwen3-8B at Q4_K_M weighs 35,000. 60% of 32 GB hold 135,000, and of 16 GB 68,000.
+QWEN = {"m": 35_000}
+RAM_32_GB, RAM_16_GB = 135_000, 68_000
+
+
+@pytest.mark.parametrize("weights", [100, 35_000, 130_000])
+@pytest.mark.parametrize("spare_ram", [100_000, 2_000_000])
+def test_a_lone_agent_takes_ram_for_a_second_one_or_little_more_than_llama_cpp(weights, spare_ram):
+    world = MemoryWorld({"m": weights}, ram=weights + spare_ram)
     world.ask("m", PROMPT, has_tools=True)
-    assert (world.running("m").tokens >= 4 * TURN) is has_space
+    assert 2 * TURN <= world.running("m").tokens <= max(2.6 * TURN, LIMIT + 0.21 * (weights + LIMIT))
+
+
+def overlapping_agents(world, count, first_lasts_s=6):
+    """Start agents one second apart, on a model that has served one of them before."""
+    world.ask("m", PROMPT, has_tools=True)
+    agents = []
+    for number in range(count):
+        agents.append(world.send("m", PROMPT, has_tools=True, lasts_s=6 if number else first_lasts_s))
+        world.wait(1)
+    return agents
+
+
+@pytest.mark.parametrize(("weights", "ram"), [(100, 2_000_000), (35_000, RAM_32_GB), (130_000, 270_000)])
+@pytest.mark.parametrize("load_s", [2, 10])
+def test_four_agents_get_one_restart_and_no_held_call_while_ram_is_free(weights, ram, load_s, monkeypatch):
+    monkeypatch.setattr(memory_world, "LOAD_S", load_s)
+    world = MemoryWorld({"m": weights}, ram=ram)
+    agents = overlapping_agents(world, 4)
+    world.wait(30)
+    agents += overlapping_agents(world, 4)
+    world.wait(10)
+    assert [(each.result, each.is_held) for each in agents] == [("ok", False)] * 8
+    assert len(world.loads) == 2
+
+
+def test_an_agent_that_waits_for_a_restart_blocks_no_short_request():
+    world = MemoryWorld(QWEN, ram=RAM_32_GB)
+    first, _, third = overlapping_agents(world, 3)
+    assert (world.ask("m", 100).result, first.result, third.cells, len(world.loads)) == ("ok", "", 0, 1)
+
+
+def test_an_agent_does_not_wait_for_the_end_of_a_long_call():
+    world = MemoryWorld(QWEN, ram=RAM_32_GB)
+    long, _, third = overlapping_agents(world, 3, first_lasts_s=600)
+    world.wait(30)
+    assert (long.result, third.result) == ("", "ok")
+    later = [world.send("m", PROMPT, has_tools=True, lasts_s=6) for _ in range(2)]
+    world.wait(7)
+    assert ([each.result for each in later], len(world.loads)) == (["ok", "ok"], 1)
+
+
+def test_the_others_do_not_restart_for_an_agent_that_has_left():
+    world = MemoryWorld(QWEN, ram=RAM_32_GB)
+    *others, third = overlapping_agents(world, 3)
+    world.end(third, "cancelled")
+    world.wait(10)
+    assert ([each.result for each in others], len(world.loads)) == (["ok", "ok"], 1)
+
+
+@pytest.mark.parametrize(("ram", "load_s"), [(RAM_16_GB, 2), (RAM_32_GB, 60)], ids=["no memory", "a slow load"])
+def test_an_agent_runs_at_once_if_no_restart_would_pay(ram, load_s, monkeypatch):
+    monkeypatch.setattr(memory_world, "LOAD_S", load_s)
+    world = MemoryWorld(QWEN, ram=ram)
+    held = overlapping_agents(world, 2 if ram == RAM_16_GB else 3)[-1]
+    assert (held.is_held, held.cells > 0, len(world.loads)) == (True, True, 1)
+
+
+def test_holds_that_have_cost_more_than_a_slow_load_earn_a_restart(monkeypatch):
+    monkeypatch.setattr(memory_world, "LOAD_S", 60)
+    world = MemoryWorld(QWEN, ram=RAM_32_GB)
+    overlapping_agents(world, 2)
+    world.core.sizer.demand["m"].record_wait(0, 70)
+    third = world.ask("m", PROMPT, has_tools=True)
+    assert (third.is_held, len(world.loads)) == (False, 2)
 
 
 class MostlyInRam(MemoryWorld):
@@ -61,12 +131,12 @@ class MostlyInRam(MemoryWorld):
         return RunOption(tokens, Holding(size, Footprint(1, size // 8, size - size // 8)), 4)
 
 
-def test_a_model_with_few_layers_on_its_gpu_takes_little_ram_for_agents_that_have_not_come():
+def test_a_model_with_few_layers_on_its_gpu_takes_no_ram_for_a_third_agent_that_has_not_come():
     world = MostlyInRam({"m": 35_000}, ram=250_000, card=1_000_000)
     for _ in range(2):
         world.ask("m", PROMPT, has_tools=True)
         world.wait(30)
-    assert world.running("m").holding.size_bytes <= 1.25 * world.option("m", LIMIT).holding.size_bytes
+    assert world.running("m").tokens < 3 * TURN
 
 
 def test_an_old_short_wait_for_much_more_does_not_keep_a_held_call_from_its_cache():

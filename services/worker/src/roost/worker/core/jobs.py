@@ -58,6 +58,13 @@ class OpenPrompt(NamedTuple):
     hashes: PromptHashes
 
 
+class AwaitedGrowth(NamedTuple):
+    """The larger KV cache for which a job waits behind other agents' steps, and when the first of those is overdue."""
+
+    need: CacheNeed
+    overdue_at: float
+
+
 @dataclass(eq=False, slots=True)
 class JobDeadline:
     """A request's deadline, with the data needed to predict whether the request will meet it."""
@@ -100,6 +107,7 @@ class Job:
     was_growth_required: bool = False  # that restart could evict
     cache_wait_began_at: float | None = None  # while it waits for other requests' KV cache
     crowded_need: CacheNeed = NO_NEED  # the cache that would have ended its last such wait
+    awaited_growth: AwaitedGrowth | None = None
     conversation: TrackedConversation | None = None  # None for background work
     calls_tool: bool = False  # its response does; set by the caller before it releases the job
     will_be_resent: bool = False  # the model's server lacks its API; set in the same way

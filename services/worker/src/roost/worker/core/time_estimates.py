@@ -17,7 +17,6 @@ OVERDUE_LOADS: Final = 3.0
 TRIAL_LOADS: Final = 5
 MIN_TRIAL_S: Final = 600.0  # a start that must compile again takes minutes, however short the others were
 TRIAL_SHARE: Final = 0.5
-HELD_STEPS: Final = 4  # of a task, each of which waits for another agent's response
 MEDIAN_STEP_S: Final = 5.0  # of traced agents; a model's first requests, such as for a title, are often shorter
 
 
@@ -79,10 +78,6 @@ class TimeEstimates:
         usual_s = self.start_s(residency)
         elapsed_s = now - residency.load_started_at
         return RemainingStart(abs(usual_s - elapsed_s), is_overdue=elapsed_s > OVERDUE_LOADS * usual_s + MIN_OVERDUE_S)
-
-    def hold_s(self, name: str) -> float:
-        """Return how long an agent's tool calls are likely to be held in all, if the KV cache has space for only one at a time."""
-        return HELD_STEPS * self.step_s(name)
 
     def step_s(self, name: str) -> float:
         """Return how long one step of an agent is likely to take."""

@@ -6,7 +6,7 @@ need of a KV cache to its `resizer`. Invariants:
 
 - Each accepted job is granted a slot (allowed to run), rejected or cancelled, once for each time that it enters the queue.
 - Every change to the reported state (the state that schedulers see) is followed by one `ReportChange` action.
-- Only idle unloading, `review_turns` and `resizer.review` depend on time alone, and the caller polls for them.
+- Only idle unloading, `review_turns` and the parts' `review` depend on time alone, and the caller polls for them.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions
 from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.memory.sizer import SizedModels
 from roost.worker.core.memory.spare_process import SpareProcessPolicy
+from roost.worker.core.memory.tool_calls import ToolCallGrowth
 from roost.worker.core.outbox import CoreOutbox
 from roost.worker.core.replicas import replica_for
 from roost.worker.core.reporting.conversations import ConversationTracker, KvInventory
@@ -150,6 +151,7 @@ class WorkerCore:
             catalogue, self.cache, self.slots, self._deadlines, self._outbox, self.tasks, has_fixed_slots=capacity.slots > 0
         )
         self.resizer = ModelResizer(self.cache, self.sizer, self._dispatcher, self.slots.waits, self.expected.load_s)
+        self.tool_calls = ToolCallGrowth(self.sizer, self.resizer, self._dispatcher, self.expected)
         self.growth = CacheGrowth(catalogue, self.sizer, self.resizer, self._dispatcher, self.expected.load_s)
         self.spare_process = SpareProcessPolicy(catalogue, self.cache)
         self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.resizer, self.times, self.failures, self._cache_lost)

@@ -43,7 +43,7 @@ from roost.worker.execution.preparation import ModelPreparation
 from roost.worker.execution.stream_recorder import StreamRecorder
 from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
-from roost.worker.kvcache.admission import AFTER_RESTART, Shortage
+from roost.worker.kvcache.admission import AFTER_RESTART
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.progress import RequestProgress
@@ -217,7 +217,10 @@ class RequestAttempts:
             run.is_queued = True
         elif shortage.is_for_tool_calls and response is not None:
             response.may_evict = True
-            run.is_queued = self._grow_for_tool_calls(job, shortage, now)
+            need = CacheNeed(likely=shortage.own_tokens, ample=shortage.wanted_tokens)
+            run.is_queued = self._core.tool_calls.request(
+                job, need, now, lost_s=shortage.lost_s, has_streaming_call=shortage.delays_restart
+            )
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
             run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, shortage.max_restart_s, now)
@@ -225,18 +228,6 @@ class RequestAttempts:
             grow = self._resizer.wait_to_grow if shortage.delays_restart else self._resizer.grow
             run.is_queued = any(grow(job, need, now) for need in run.fit.needs_for(shortage, response.generated_tokens))
             response.may_grow = run.is_queued
-
-    def _grow_for_tool_calls(self, job: Job, shortage: Shortage, now: float) -> bool:
-        """Get a cache in which no agent's call is held, if that costs less than the holds would. Return whether the job is queued."""
-        worth_s = self._core.expected.hold_s(job.replica)
-        if shortage.delays_restart:
-            # Busy agents' calls always overlap, so the restart must wait about one step for them. Only past holds pay for that.
-            held_s = self._core.sizer.demand[job.replica].waited_s
-            worth_s = min(worth_s, held_s - self._core.expected.step_s(job.replica))
-        max_restart_s = worth_s - shortage.lost_s
-        return self._resizer.grow_if_quick(
-            job, shortage.own_tokens, max_restart_s, now, pauses_others=True, wanted_tokens=shortage.wanted_tokens
-        )
 
     def _after_cut(self, run: AdmittedRequest, loaded: ModelSpec, fingerprint: str) -> None:
         """Handle a response that has ended at its length on an engine that does not pause. If it can, it goes on as after a failover."""
@@ -317,6 +308,8 @@ class RequestAttempts:
         run.release_adapter()
         run.is_queued = False
         await self._waiters.wait(run.job)
+        while self._core.tool_calls.resume(run.job, self._clock()):
+            await self._waiters.wait(run.job)
         self._resizer.resumed(run.job, self._clock())
 
     async def _reconcile(self, run: AdmittedRequest) -> None:

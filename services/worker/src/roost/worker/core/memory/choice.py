@@ -12,7 +12,6 @@ GPU_TOKENS: Final = 4096  # a cache up to this size may push weights off the GPU
 OFFLOAD_GROWTH: Final = 1.5  # a cache that pushes weights to RAM gets this multiple of its need, or each turn would restart the model
 SPARE_SLOTS: Final = 8  # the most requests that a cache is sized for before they have come
 SPARE_RAM_SHARE: Final = 0.2  # of the memory that the model takes with one whole context, in addition to it
-FREE_RAM_SHARE: Final = 0.05  # of the free RAM, if that is more
 
 
 class Claim(NamedTuple):
@@ -99,9 +98,10 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         if not claim.is_generous:
             return MemoryChoice(ample)
         generous = _generous(claim, memory, ample, largest_in)
-        spare_tokens = min(_tokens_with_spare(claim, memory, ample, largest_in), _most_unasked_tokens(claim, memory, sizes, generous))
-        option = sizes.largest(generous, spare_tokens, lambda each: memory.free.has_space_for(each.holding) and is_as_fast(each, generous))
         for_two = max(generous.tokens, ample.tokens + need.spare)
+        most_tokens = max(for_two, _most_unasked_tokens(claim, sizes, generous))
+        spare_tokens = min(_tokens_with_spare(claim, memory, ample, largest_in), most_tokens)
+        option = sizes.largest(generous, spare_tokens, lambda each: memory.free.has_space_for(each.holding) and is_as_fast(each, generous))
         return MemoryChoice(option._replace(spare_tokens=max(0, option.tokens - for_two)))
 
     for wanted, surpluses in ((likely, memory.surpluses), (required, memory.surpluses), (required, memory.last_surpluses)):
@@ -185,13 +185,13 @@ def _tokens_with_spare(
     return min(wanted_tokens, largest_in(free, low, wanted_tokens + low.tokens).tokens - low.tokens)
 
 
-def _most_unasked_tokens(claim: Claim, memory: MemoryView, sizes: CacheSizes, low: RunOption) -> int:
-    """Return the largest cache for requests that have not come.
+def _most_unasked_tokens(claim: Claim, sizes: CacheSizes, low: RunOption) -> int:
+    """Return the largest cache for a third and later agent that have not come.
 
-    In RAM all of it is resident, so it stays near llama.cpp's own size, unless RAM is plentiful.
+    In RAM all of it is resident, so it stays near llama.cpp's own size. The model restarts when they do come.
     """
     one_context = sizes.covering(claim.options.context_tokens)
-    allowed_bytes = _ram_bytes(one_context) + max(SPARE_RAM_SHARE * one_context.holding.size_bytes, FREE_RAM_SHARE * memory.free.host)
+    allowed_bytes = _ram_bytes(one_context) + SPARE_RAM_SHARE * one_context.holding.size_bytes
     return sizes.largest(low, sizes.most, lambda option: _ram_bytes(option) <= allowed_bytes).tokens
 
 

@@ -113,21 +113,22 @@ class ModelResizer:
         """Put a job back in the queue that was granted just before its model was told to restart."""
         self._dispatcher.requeue(job, now)
 
-    def grow_if_quick(
-        self, job: Job, tokens: int, max_restart_s: float, now: float, *, pauses_others: bool = False, wanted_tokens: int = 0
-    ) -> bool:
-        """Get a cache of `tokens` for a job that could also run without it, if a restart takes at most `max_restart_s`.
+    def grow_if_quick(self, job: Job, tokens: int, max_restart_s: float, now: float) -> bool:
+        """Get a cache of `tokens` for a job that runs alone and could do without it, if a restart takes at most `max_restart_s`.
 
-        Return whether the job is back in the queue. It takes only free memory, and `wanted_tokens` if they fit.
-        Unless `pauses_others`, no other request may be running.
+        Return whether the job is back in the queue. It takes only free memory.
         """
         if job.is_background:
             return False
         self._sizer.demand[job.replica].record(tokens, now)
-        if (job.lease.residency.running > 1 and not pauses_others) or self._restart_s(job.replica) > max_restart_s:
+        if job.lease.residency.running > 1 or self._restart_s(job.replica) > max_restart_s:
             return False
-        needs = [CacheNeed(likely=each) for each in (wanted_tokens, tokens) if each]
-        return any(self._fits_free_memory(job.replica, need, now) and self.grow(job, need, now) for need in needs)
+        need = CacheNeed(likely=tokens)
+        return self.can_grow_freely(job, need, now) and self.grow(job, need, now)
+
+    def can_grow_freely(self, job: Job, need: CacheNeed, now: float) -> bool:
+        """Return whether `grow` would succeed without shrinking another model."""
+        return self._fits_free_memory(job.replica, need, now) and self.can_grow(job, need, now)
 
     def _fits_free_memory(self, name: str, need: CacheNeed, now: float) -> bool:
         options = self._sizer.options_of(name)
@@ -148,7 +149,7 @@ class ModelResizer:
             need = CacheNeed(own_tokens, all_tokens)
             is_quick = self._restart_s(job.replica) < max_restart_s and self._fits_free_memory(job.replica, need, now)
             is_due = is_quick or self._has_waited_long(job.replica)
-            is_first_in_line = not self._waits.has_senior_running(job)
+            is_first_in_line = not self._waits.seniors_running(job)
             if is_due and (is_first_in_line or not delays_restart) and self.grow(job, need, now):
                 return
             job.cache_wait_began_at = now

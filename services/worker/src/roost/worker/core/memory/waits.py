@@ -72,12 +72,12 @@ class CacheWaits:
     def _wake(self, model: str) -> None:
         self._asleep = {job: None for job in self._asleep if job.replica != model}
 
-    def has_senior_running(self, job: Job) -> bool:
-        return any(other.replica == job.replica and other.rank > job.rank for other in self._running)
+    def seniors_running(self, job: Job) -> list[Job]:
+        return [other for other in self._running if other.replica == job.replica and other.rank > job.rank]
 
     def _holds_back(self, waiting: Job, job: Job) -> bool:
         if waiting.replica != job.replica or waiting.lease.residency is not job.lease.residency:
             return False
         if waiting.rank <= job.rank:
             return False
-        return not self.has_senior_running(waiting)
+        return not self.seniors_running(waiting)
