@@ -133,7 +133,12 @@ def error_text(error: RoostError) -> str:
     """Format an error as one line, with its reason code or a hint for an unreachable cluster."""
     is_wrong_service = isinstance(error, RemoteError) and error.code is grpc.StatusCode.UNIMPLEMENTED
     hint = HINT_NO_GATEWAY if isinstance(error, GatewayUnreachable) else HINT_UNREACHABLE
-    text = f"{error}. {hint}" if isinstance(error, ClusterUnreachable) or is_wrong_service else f"{error} [{reason_of(error)}]"
+    if isinstance(error, ClusterUnreachable) or is_wrong_service:
+        text = f"{error}. {hint}"
+    elif isinstance(error, InvalidField) and error.field == "name" and error.problem.startswith("'"):  # it begins with the name itself
+        text = f"{error.problem} [{reason_of(error)}]"
+    else:
+        text = f"{error} [{reason_of(error)}]"
     return " ".join(text.split())
 
 

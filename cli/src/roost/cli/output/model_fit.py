@@ -95,3 +95,17 @@ def _in_ram(fit: ModelFit) -> Iterator[str]:
         if fit.host_expert_bytes:
             parts.append(f"{size_text(fit.host_expert_bytes)} of experts")
         yield f"In RAM: {', and '.join(parts)}." if parts else f"All {fit.layers} layers are on GPUs."
+
+
+def totals_note(fits: Sequence[ModelFit]) -> list[str]:
+    """Return a paragraph that says why the totals exceed the model's size in other listings, if they do."""
+    has_file = any(fit.layers for fit in fits)
+    has_gpu = any(device.is_gpu for fit in fits for device in fit.devices)
+    lines = []
+    if has_gpu:
+        lines.append("A GPU's total is what `roost top --gpus` counts. It includes the driver's own memory for the process.")
+    if has_file:
+        lines.append("The SIZE in `roost models` and `roost top` is the file alone.")
+    elif has_gpu:
+        lines.append("The SIZE in `roost models` and `roost top` leaves that out, as does the server's own limit.")
+    return ["", *lines] if lines else []

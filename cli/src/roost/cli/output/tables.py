@@ -276,6 +276,11 @@ def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
     return ResponsiveTable(model_list(models, ("READY ON", "LOADING ON", *fails), workers_of), ("SIZE", "LOADING ON"))
 
 
+def listed_bytes(snapshot: ModelSnapshot) -> int:
+    """Return the size that listings give a model: that of its GGUF files, or else its server's memory."""
+    return snapshot.model.file_bytes or snapshot.model.size_bytes
+
+
 def model_list(models: Sequence[ModelSnapshot], columns: Sequence[str], cells_of: Callable[[ModelSnapshot], list[str]]) -> Table:
     """Build a table of each model's names, engine and size, followed by `columns`. It marks simulated and unusable models."""
     new_table = table("MODEL", "ENGINE", "SIZE", *columns, right=("SIZE",))
@@ -292,7 +297,7 @@ def model_list(models: Sequence[ModelSnapshot], columns: Sequence[str], cells_of
         new_table.add_row(
             Text(", ".join(snapshot.names)),
             engine,
-            size_text(snapshot.model.file_bytes or snapshot.model.size_bytes),
+            size_text(listed_bytes(snapshot)),
             *(Text(cell or "-") for cell in cells_of(snapshot)),
         )
     return new_table

@@ -16,7 +16,7 @@ from roost.cli.catalogue_text import entries_text
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import AsJson, Timeout
-from roost.cli.output.model_fit import fit_json, fit_lines
+from roost.cli.output.model_fit import fit_json, fit_lines, totals_note
 from roost.cli.output.model_settings import command_lines, description_json, settings_text
 from roost.cli.output.tables import console_for_stdout, size_text, table
 from roost.cli.runner import print_json, print_stderr, run
@@ -156,7 +156,8 @@ def show(
             origin = _origin_text(entry, is_one_machine=is_one_machine)
             verdicts = _verdicts(entry, is_one_machine=is_one_machine)
             settings = "\n".join([f"# origin: {origin}{changed}", *file, text, *verdicts]).strip()
-            print(printable("\n".join([settings, *command_lines(description), *fit_lines(fits, is_one_machine=is_one_machine)])))
+            memory = [*fit_lines(fits, is_one_machine=is_one_machine), *totals_note(fits)]
+            print(printable("\n".join([settings, *command_lines(description), *memory])))
             show_warnings(argument_warnings(entry.name, entry.settings))
         else:
             rows = table("NAME", "ORIGIN", "SOURCE", "SIZE", *(("PROBLEM",) if is_one_machine else ("CAN SERVE", "CANNOT")))

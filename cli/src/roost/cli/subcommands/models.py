@@ -108,7 +108,10 @@ def models(
     timeout: Timeout = 10.0,
     as_json: AsJson = False,
 ) -> None:
-    """List the cluster's models and the workers that have them loaded. Simulated models are marked."""
+    """List the cluster's models and the workers that have them loaded. Simulated models are marked.
+
+    SIZE is a GGUF model's file, or a server's memory. `roost models show NAME` gives all the memory that a model takes.
+    """
     if context.invoked_subcommand is not None:
         return
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from roost.cli.output.tables import percent_text, size_text, stored_text
+from roost.cli.output.tables import listed_bytes, percent_text, size_text, stored_text
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
 from roost.cluster.models.replica_names import further_replicas
@@ -150,10 +150,11 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot], *, is
         worker.state.node_id: model for worker in workers if (model := worker.state.stored.get(name)) and worker.liveness is Liveness.LIVE
     }
     queued += snapshot.queued
+    size_bytes = listed_bytes(snapshot)
     cells = (
         Cell(name, name),
         *(Cell(str(count), count) for count in (snapshot.replicas, len(snapshot.loading_on), running, queued)),
-        Cell(size_text(snapshot.model.size_bytes), snapshot.model.size_bytes),
+        Cell(size_text(size_bytes), size_bytes),
         Cell(str(len(snapshot.passed_over)), len(snapshot.passed_over)),
     )
     places = [

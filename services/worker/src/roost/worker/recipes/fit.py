@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import LLAMACPP
 from roost.worker.recipes.gpu_needs import input_bytes, llama_needs
 from roost.worker.recipes.gpu_placement import placement_of
@@ -33,13 +34,16 @@ def offloaded_bytes(recipe: ModelRecipe) -> int:
     return 0 if is_complete else fit.devices[-1].weights
 
 
-def fit_of(recipe: ModelRecipe, *, reads_tensors: bool = False) -> Fit:
+def fit_of(recipe: ModelRecipe, *, reads_tensors: bool = False, counted: Holding | None = None) -> Fit:
     """Return the parts of a recipe's memory. What is reserved beyond the estimated parts, such as a GPU's context, counts as buffers.
 
     `reads_tensors` gives the true size of the token embeddings, and may block.
+    `counted` is what the worker counts for the running model. It replaces the plan, which a measurement may have corrected.
     """
-    spec, file, holding = recipe.spec, recipe.facts.file, recipe.holding
-    reserved = [*(spec.footprint.gpu_sizes if spec.footprint else ()), holding.host_bytes]
+    spec, file = recipe.spec, recipe.facts.file
+    reserved = _bytes_by_device(recipe.holding)
+    if counted is not None and len(_bytes_by_device(counted)) == len(reserved):
+        reserved = _bytes_by_device(counted)
     if file is None or file.is_unquantized:
         return Fit(tuple(DeviceUse(at < len(reserved) - 1, size_bytes) for at, size_bytes in enumerate(reserved)))
     layers, placement, expert_bytes = file.header.get_int("block_count") + 1, placement_of(spec), 0
@@ -55,3 +59,8 @@ def fit_of(recipe: ModelRecipe, *, reads_tensors: bool = False) -> Fit:
             expert_bytes += layer.host_weights + sum(size for name, size in layer.experts.items() if name in in_ram)
     devices = (use._replace(buffers=max(0, total - use.weights - use.kv_cache)) for use, total in zip(uses, reserved, strict=True))
     return Fit(tuple(devices), layers, min(layers, sum(placement.split)), expert_bytes)
+
+
+def _bytes_by_device(holding: Holding) -> list[int]:
+    gpu_sizes = () if holding.footprint is None else holding.footprint.gpu_sizes
+    return [*gpu_sizes, holding.host_bytes]

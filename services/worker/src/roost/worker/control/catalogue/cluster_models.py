@@ -139,7 +139,7 @@ class ClusterModels:
         self._refusals: dict[str, str] = {}
         self._recipes = runtime.preparation.recipes
         headers = SourceHeaders(lambda entry: self._reader_of(entry.source, is_confined=entry.is_confined))
-        self._fits = ModelFits(self._recipes, runtime.core.cache.budget, headers, cluster.details_of, runtime.host)
+        self._fits = ModelFits(self._recipes, runtime.core.cache, headers, cluster.details_of, runtime.host)
         changes.watch(self._confirm)
         reload.watch(self.find_refusals)
         reload.is_shared = self._is_shared

@@ -16,7 +16,8 @@ from roost.cluster.models.sources import is_fetched, is_hub_repository
 from roost.service.gguf.header import BadGguf
 from roost.v1 import admin_pb2
 from roost.worker.control.catalogue.source_headers import SourceHeaders
-from roost.worker.core.cache.budget import MemoryBudget
+from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.residency import Stage
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
 from roost.worker.hosting.model_host import ModelHost
@@ -39,13 +40,13 @@ class ModelFits:
     def __init__(
         self,
         recipes: ModelRecipes,
-        budget: MemoryBudget,
+        cache: ModelCache,
         headers: SourceHeaders,
         details_of: Callable[[str], Mapping[str, Any]],
         host: ModelHost,
     ) -> None:
         self._recipes = recipes
-        self._budget = budget
+        self._cache = cache
         self._host = host
         self._headers = headers
         self._details_of = details_of
@@ -94,7 +95,7 @@ class ModelFits:
         if entry.gpus and (space := self._recipes.machine.gpus) is not None and entry.gpus > len(space.capacities):
             return f"the entry has gpus = {entry.gpus}, but the worker has {len(space.capacities)}"
         weights_bytes = self._weights_bytes(entry) if file is None else 0
-        return str(self._budget.too_large(entry.name, Holding(max(spec.memory_bytes, weights_bytes), spec.footprint)) or "")
+        return str(self._cache.budget.too_large(entry.name, Holding(max(spec.memory_bytes, weights_bytes), spec.footprint)) or "")
 
     def _why_unusable(self, recipe: ModelRecipe) -> str:
         entry, details = recipe.entry, self._details_of(recipe.entry.source)
@@ -138,7 +139,7 @@ class ModelFits:
             if recipe is None or _lacks_file(recipe):  # the load itself may have made the file
                 recipe = self._recipe_of(name)
             if not _lacks_file(recipe):
-                _fill_in(fit, recipe)
+                _fill_in(fit, recipe, self._counted(name))
             else:
                 fit.problem = problem or fit.refusal or "its first load builds its GGUF file"
         except _BAD_HEADER as error:
@@ -147,6 +148,12 @@ class ModelFits:
             )
         self._add_device(fit, name)
         return fit
+
+    def _counted(self, name: str) -> Holding | None:
+        """Return the memory that the worker counts for the replica that `running_of` describes, once it is ready."""
+        first = next(iter(self._recipes.running_replicas(name)), name)
+        residency = self._cache.get(first)
+        return residency.holding if residency is not None and residency.stage is Stage.READY else None
 
     def _add_device(self, fit: admin_pb2.ModelFit, name: str) -> None:
         """Add what was observed to what was planned."""
@@ -192,8 +199,9 @@ def _lacks_file(recipe: ModelRecipe) -> bool:
     return _needs_gguf(recipe.entry) and (recipe.facts.file is None or recipe.facts.file.is_unquantized)
 
 
-def _fill_in(message: admin_pb2.ModelFit, recipe: ModelRecipe) -> None:
-    spec, fit = recipe.spec, fit_of(recipe, reads_tensors=True)
+def _fill_in(message: admin_pb2.ModelFit, recipe: ModelRecipe, counted: Holding | None) -> None:
+    spec = recipe.spec
+    fit = fit_of(recipe, reads_tensors=True, counted=counted)
     for use in fit.devices:
         if use.weights or use.kv_cache or use.buffers:
             message.devices.add(is_gpu=use.is_gpu, weights_bytes=use.weights, kv_cache_bytes=use.kv_cache, buffers_bytes=use.buffers)
