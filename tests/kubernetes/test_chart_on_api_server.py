@@ -6,6 +6,7 @@ The cluster has no nodes: Pod Security admits the pods, but none runs. The coord
 import subprocess
 import sys
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from fork_server import run, start
 from installed_servers import eventually
 from kube_cluster import CHART, CONTROL_PLANE, control_plane, missing_programs
 from local_cluster import await_port, clean_environment
+from manual_pages import DOCS, blocks_of
 from unique_ports import free_port
 
 ABSENT = missing_programs(*CONTROL_PLANE)
@@ -204,3 +206,37 @@ def test_coordinators_elect_a_leader_with_the_charts_service_account_and_fail_ov
     as_account = ("--as", f"system:serviceaccount:{namespace.name}:{account}")
     for action in ("update leases/another", "get secrets"):
         assert namespace.attempt("kubectl", "auth", "can-i", *action.split(), *as_account).stdout.strip() == "no"
+
+
+def stand_in_for(group, version, kind):
+    """Return the definition of an operator's resource, without its schema."""
+    plural = f"{kind.lower()}s"
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    versions = [{"name": version, "served": True, "storage": True, "schema": schema}]
+    spec = {"group": group, "scope": "Namespaced", "names": {"plural": plural, "kind": kind}, "versions": versions}
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{plural}.{group}"},
+        "spec": spec,
+    }
+
+
+@pytest.mark.parametrize(("section", "workers"), [("Production", ["roost-worker", "roost-worker-h100"]), ("Kustomize", ["roost-worker"])])
+def test_the_manuals_commands_install_a_cluster(section, workers, tmp_path):
+    page = "deploy/kubernetes.md"
+    [(_, fleet)], [(_, commands)] = blocks_of(page, "Add models and GPUs"), blocks_of(page, section)
+    (tmp_path / "fleet.yaml").write_text(fleet)
+    (tmp_path / "deploy").symlink_to(DOCS.parent / "deploy")
+    (tmp_path / "home").mkdir()
+    with control_plane(tmp_path / "home") as default:
+        monitors = [stand_in_for("monitoring.coreos.com", "v1", kind) for kind in ("PodMonitor", "PrometheusRule")]
+        default.create(*monitors, stand_in_for("keda.sh", "v1alpha1", "ScaledObject"))
+        default.run("kubectl", "wait", "--for=condition=Established", "customresourcedefinitions", "--all")
+        default.shell(f"set -e; cd {tmp_path}; PATH=$PATH:{Path(sys.executable).parent}; exec 2>&1\n{commands}")
+        installed = replace(default, name="roost")
+        await_admitted_pods(installed)
+        assert [each["metadata"]["name"] for each in installed.items("statefulsets")] == ["roost-coordinator", *workers]
+        secrets = {each["metadata"]["name"] for each in installed.items("secrets")}
+        volumes = [volume for pod in installed.items("pods") for volume in pod["spec"].get("volumes", ())]
+        assert {volume["secret"]["secretName"] for volume in volumes if "secret" in volume} <= secrets

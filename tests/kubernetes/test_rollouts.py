@@ -2,6 +2,7 @@
 
 ROOST_TEST_NODE is a command prefix that runs kubectl and helm against a disposable cluster, such as `env`. The cluster needs a default
 storage class, cert-manager's CSI driver with an issuer named roost for every namespace, and Roost's images with the tag `rollouts`.
+The manual's test also needs Docker here, and `ctr` on the node.
 ROOST_TEST_ROLLOUTS=full selects 60 s streams and loads, 3 coordinators, the chart's default delays, and gossip mode too.
 """
 
@@ -21,6 +22,7 @@ from pathlib import Path
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
 from kube_cluster import CHART
+from manual_pages import DOCS, blocks_of
 from postgres import INITDB, NEEDS_POSTGRES
 
 from roost.cluster.models.builtin_models import builtin_catalogue
@@ -75,6 +77,24 @@ def wait_until(condition):
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(1)
+
+
+def test_the_manual_leads_from_a_clone_to_a_first_key():
+    """An import into the node stands in for the push to a registry. It runs first, since it takes most of a small node's CPUs."""
+    page = "deploy/kubernetes.md"
+    [(_, build)], [(_, install)] = blocks_of(page, "Build the images"), blocks_of(page, "Install, and make a key")
+    [for_small_clusters] = re.findall("On a smaller cluster, add `(.+?)`", (DOCS / page).read_text())
+    images = re.findall(r"--tag (\S+)", build)
+    with ExitStack() as cleanup:
+        cleanup.callback(succeed, "docker", "image", "rm", "--force", *images)
+        succeed("bash", "-ec", build, cwd=DOCS.parent)
+        succeed("bash", "-o", "pipefail", "-c", f"docker save {shlex.join(images)} | {shlex.join(NODE)} ctr images import -")
+        cleanup.callback(succeed, *NODE, "kubectl", "delete", "namespace", "roost", "--ignore-not-found")
+        install = install.replace("helm install", f"helm install {for_small_clusters} {WAIT}")
+        without_key = "curl --silent --output /dev/null --write-out '\\n%{http_code}' http://127.0.0.1:8080/v1/models"
+        printed = succeed(*NODE, "bash", "-ec", f"trap 'kill $!' EXIT\n{install}{without_key}", cwd=DOCS.parent)
+    assert '"qwen-small"' in printed
+    assert printed.splitlines()[-1] == "401"
 
 
 class PodRelease:
