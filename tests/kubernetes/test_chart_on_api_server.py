@@ -231,9 +231,9 @@ def test_the_manuals_commands_install_a_cluster(section, workers, tmp_path):
     (tmp_path / "home").mkdir()
     with control_plane(tmp_path / "home") as default:
         monitors = [stand_in_for("monitoring.coreos.com", "v1", kind) for kind in ("PodMonitor", "PrometheusRule")]
-        default.create(*monitors, stand_in_for("keda.sh", "v1alpha1", "ScaledObject"))
+        default.create(*monitors, stand_in_for("keda.sh", "v1alpha1", "ScaledObject"), stand_in_for("cert-manager.io", "v1", "Certificate"))
         default.run("kubectl", "wait", "--for=condition=Established", "customresourcedefinitions", "--all")
-        default.shell(f"set -e; cd {tmp_path}; PATH=$PATH:{Path(sys.executable).parent}; exec 2>&1\n{commands}")
+        default.shell(f"set -e; cd {tmp_path}; PATH=$PATH:{Path(sys.executable).parent}\n{commands}")
         installed = replace(default, name="roost")
         await_admitted_pods(installed)
         assert [each["metadata"]["name"] for each in installed.items("statefulsets")] == ["roost-coordinator", *workers]

@@ -1,5 +1,9 @@
-"""Run each guide's commands in order, on free ports, with a real model. REWRITE_GUIDES=1 pastes their output into the guides."""
+"""Run each guide's commands in order, on free ports, with a real model. REWRITE_GUIDES=1 pastes their output into the guides.
 
+The hub, the GPU and vLLM are stand-ins.
+"""
+
+import json
 import os
 import re
 import shutil
@@ -14,14 +18,26 @@ from foreground import eventually
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH, create_in_ollama, ollama
 from local_cluster import clean_environment
-from manual_pages import GUIDES
+from manual_pages import GUIDES, blocks_of
+from stand_in_gpus import MB, StandInGpus
+from stub_hub import stub_hub
 from unique_ports import free_gateway_port, free_port
+from vllm_stand_in import StandInVllm
 
 pytestmark = pytest.mark.slow
 BLOCK = re.compile(r"^(.*)\n\n```console\n((?s:.*?))^```$", re.MULTILINE)
 STEP = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 OLLAMA = shutil.which("ollama", path=SEARCH_PATH)
 LLAMA_SWAP = "models:\n  qwen:\n    cmd: llama-server --port ${PORT} --model models/chat.gguf\n    ttl: 300\n    aliases: [gpt-4o-mini]\n"
+QWEN_CONFIG = {
+    "architectures": ["Qwen3ForCausalLM"],
+    "model_type": "qwen3",
+    "num_hidden_layers": 36,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 8,
+    "head_dim": 128,
+    "max_position_embeddings": 40960,
+}
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +79,21 @@ class Reader:
         create_in_ollama(server, "smol", self._folder / "models/chat.gguf")
         self._ollama = server.url.rpartition(":")[2]
 
+    def start_hub(self, weights):
+        """Publish the small model under the names of the guides' large ones."""
+        hub = self._servers.enter_context(stub_hub())
+        hub.publish("Qwen/Qwen3-8B-GGUF", "Qwen3-8B-Q4_K_M.gguf", weights.read_bytes())
+        hub.publish("Qwen/Qwen3-8B", "config.json", json.dumps(QWEN_CONFIG).encode())
+        hub.publish("Qwen/Qwen3-8B", "model.safetensors", bytes(1000))
+        self._environment |= {"HF_ENDPOINT": hub.address, "HF_HOME": str(self._folder / "hf")}
+
+    def install_gpu_and_vllm(self):
+        gpus = StandInGpus(self._folder / "gpus", [24_000 * MB], llama_cpp=False)
+        vllm = StandInVllm(self._folder / "vllm")
+        self._environment |= gpus.environment | {"STAND_IN_TEXT": "Hello"}
+        self._environment["PYTHONPATH"] += f"{os.pathsep}{vllm.site}"
+        self._environment["PATH"] = f"{vllm.program.parent}{os.pathsep}{self._environment['PATH']}"
+
     def run(self, command):
         """Run a command, and return the lines that it prints, without blank ones."""
         command = command.replace(":8080", f":{self._gateway}").replace(":11434", f":{self._ollama}")
@@ -102,7 +133,7 @@ def headings(lines):
 @pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
 def test_a_guides_commands_succeed_and_print_what_it_shows(guide, weights, tmp_path):
     text = rewritten = guide.read_text("utf-8")
-    steps = [step for block in BLOCK.finditer(text) if "need a GPU" not in block[1] for step in STEP.finditer(block[2])]
+    steps = [step for block in BLOCK.finditer(text) for step in STEP.finditer(block[2])]
     assert steps
     if "--adopt" in text and OLLAMA is None:
         pytest.skip("ollama is not installed: scripts/install_model_servers.sh")
@@ -114,6 +145,10 @@ def test_a_guides_commands_succeed_and_print_what_it_shows(guide, weights, tmp_p
         reader = Reader(tmp_path, servers)
         if "--adopt" in text:
             reader.start_ollama()
+        if any("hf:Qwen/" in step[1] for step in steps):
+            reader.start_hub(weights)
+        if any("--preset vllm" in step[1] for step in steps):
+            reader.install_gpu_and_vllm()
         for step in steps:
             shown, printed = step[2].splitlines(), reader.run(step[1])
             if shown and os.environ.get("REWRITE_GUIDES"):
@@ -125,3 +160,12 @@ def test_a_guides_commands_succeed_and_print_what_it_shows(guide, weights, tmp_p
     shutil.rmtree(tmp_path / "models")
     if rewritten != text:
         guide.write_text(rewritten, "utf-8")
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
+def test_the_commands_for_a_login_write_the_unit_that_they_enable(tmp_path):
+    """No user's systemd runs here, so `systemctl` only verifies the unit that it is given."""
+    (_, commands), _ = blocks_of("deploy/one-machine.md", "Start at login")
+    systemctl = 'systemctl() { systemd-analyze verify ~/.config/systemd/user/"${*: -1}".service; }'
+    environment = clean_environment() | {"HOME": str(tmp_path), "PATH": f"{Path(sys.executable).parent}{os.pathsep}{SEARCH_PATH}"}
+    subprocess.run(["bash", "-ec", f"{systemctl}\n{commands}"], cwd=tmp_path, env=environment, timeout=HANG_TIMEOUT_S, check=True)
