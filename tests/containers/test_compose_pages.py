@@ -142,10 +142,11 @@ def test_an_opened_cluster_takes_its_key_sends_test_traffic_and_is_upgraded(clon
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs an engine whose bridges belong to this machine")
 def test_a_second_machine_without_an_open_port_joins(clone, tmp_path):
-    """The second machine is another project with a network of its own. The host's address in Docker's bridge is the first's in a LAN."""
+    """The second machine is another project with a network of its own. The host's address in a bridge is the first's in a LAN."""
     first_env, start, second_env, join, check = texts_of("deploy/machines.md", "With Compose")
     [example] = re.findall("ROOST_ADVERTISE_HOST=(.+)", first_env)
-    address = succeed("docker", "network", "inspect", "--format", "{{(index .IPAM.Config 0).Gateway}}", "bridge").strip()
+    network = f"{clone.stack.project}_default"
+    address = succeed("docker", "network", "inspect", "--format", "{{(index .IPAM.Config 0).Gateway}}", network).strip()
     clone.put_in_env(first_env.replace(example, address))
     line = clone.run(start).splitlines()[-1]
     shown = second_env.strip().replace(f"{example}:9443", f"{address}:{clone.stack.port('ROOST_JOIN_PORT')}")
