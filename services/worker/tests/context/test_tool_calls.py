@@ -241,7 +241,7 @@ async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path
         await asyncio.gather(first.task, second.task)
         return has_streamed
 
-    monkeypatch.setattr("roost.worker.core.memory.tool_calls.OVERDUE_STEPS", 0)
+    monkeypatch.setattr("roost.worker.core.memory.tool_calls.WAITED_STEPS", 0)
     monkeypatch.setattr("roost.worker.core.memory.resizer.MIN_WAITED_S", 0.1)
     async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
         assert not await streams_beside(FILE[200])
@@ -254,6 +254,7 @@ async def test_an_agent_waits_for_a_streaming_call_and_a_restart_while_short_req
     tmp_path, meter, small_start, space_for_one_agent, monkeypatch
 ):
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
+    monkeypatch.setattr("roost.worker.core.memory.tool_calls.MAX_FIRST_WAIT_S", 1e7)
     async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
         core = running.runtime.core
         meter.set_pace(0.02)
@@ -284,6 +285,21 @@ async def test_an_agent_stops_waiting_for_a_call_that_is_overdue(tmp_path, meter
         assert (first.task.done(), running.runtime.core.loads) == (False, 1)
         meter.set_pace(0)
         assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
+
+
+async def test_tools_that_the_template_ignores_get_no_cache(tmp_path, small_start):
+    async with serving(tmp_path, TEXT, PLAIN) as running:
+        await asyncio.gather(*(Chat(running, str(number), **AGENT).task for number in range(4)))
+        assert (running.runtime.core.loads, running.runtime.core.cache.get("m").option.tokens < 16_384) == (1, True)
+
+
+async def test_ignored_tools_are_logged_once_for_a_response_that_pauses(tmp_path, monkeypatch):
+    pause_every(monkeypatch, 13)
+    async with serving(tmp_path, TEXT, PLAIN) as running:
+        with capture_logs() as logs:
+            await Chat(running, **AGENT).task
+    assert pauses_in(logs)
+    assert [line["event"] for line in logs].count("tools_ignored") == 1
 
 
 async def test_a_chat_takes_no_more_ram_than_one_whole_context(tmp_path):

@@ -39,6 +39,7 @@ class Request:
     job: object = None
     restarts: list = field(default_factory=list)
     lasts_s: float = 0.0  # of each segment, whatever its tokens
+    timeout_s: float = 0.0
     has_asked: bool = False  # for a cache that holds all agents' calls
     is_held: bool = False  # it has run without the space for its tool call
 
@@ -89,7 +90,7 @@ class MemoryWorld:
         if request.has_tools:
             need = need.merged(ContextDemand(prompt, 32_000).need_with(CALL_TOKENS, LIMIT))
         try:
-            request.job = self.core.arrive(incoming, self.now, need=need)
+            request.job = self.core.arrive(incoming, self.now, need=need, time_left_s=request.timeout_s)
             self.requests[request.job] = request
         except RoostError as error:
             request.result = type(error).__name__

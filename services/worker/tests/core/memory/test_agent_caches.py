@@ -100,6 +100,55 @@ def test_an_agent_does_not_wait_for_the_end_of_a_long_call():
     assert ([each.result for each in later], len(world.loads)) == (["ok", "ok"], 1)
 
 
+@pytest.mark.parametrize("priority", [0, 5])
+def test_no_restart_closes_the_model_while_long_calls_stream(priority):
+    world = MemoryWorld(QWEN, ram=RAM_32_GB)
+    overlapping_agents(world, 1, first_lasts_s=600)
+    world.send("m", PROMPT, has_tools=True, lasts_s=600)
+    third = world.send("m", PROMPT, has_tools=True, lasts_s=6, priority=priority)
+    world.wait(1)
+    chat = world.send("m", 100, priority=priority)
+    world.wait(20)
+    assert (third.result, chat.result, len(world.loads)) == ("ok", "ok", 1)
+
+
+@pytest.mark.parametrize(("fields", "loads"), [({}, 2), ({"priority": 5}, 1), ({"timeout_s": 900}, 2), ({"timeout_s": 12}, 1)])
+def test_a_later_long_call_waits_for_the_restart_or_else_cancels_it(fields, loads):
+    world = MemoryWorld(QWEN, ram=RAM_32_GB)
+    *_, third = overlapping_agents(world, 3)
+    world.wait(3.5)  # the first has ended, so this one would fit
+    long = world.send("m", PROMPT, has_tools=True, lasts_s=600, **fields)
+    world.wait(20)
+    assert (third.result, long.result, world.ask("m", 100).result, len(world.loads)) == ("ok", "", "ok", loads)
+    assert world.now < 60
+
+
+def test_no_restart_waits_for_a_long_request_that_has_started_during_the_wait():
+    world = MemoryWorld(QWEN, ram=RAM_32_GB)
+    *_, third = overlapping_agents(world, 3)
+    world.send("m", 100, lasts_s=600)
+    world.wait(20)
+    assert (third.result, world.ask("m", 100).result, len(world.loads)) == ("ok", "ok", 1)
+
+
+def test_an_agent_with_a_near_deadline_runs_at_once():
+    world = MemoryWorld(QWEN, ram=RAM_32_GB)
+    overlapping_agents(world, 2)
+    assert world.send("m", PROMPT, has_tools=True, lasts_s=3, timeout_s=10).cells
+
+
+def test_on_a_slow_cpu_only_past_holds_pay_for_a_wait_of_minutes():
+    world = MemoryWorld(QWEN, ram=RAM_32_GB)
+    world.ask("m", PROMPT, has_tools=True, lasts_s=120)
+    for held_s, loads in ((0, 1), (150, 2)):
+        agents = [world.send("m", PROMPT, has_tools=True, lasts_s=120) for _ in range(2)]
+        world.core.sizer.demand["m"].record_wait(0, held_s)
+        third = world.send("m", PROMPT, has_tools=True, lasts_s=120)
+        assert third.cells or held_s
+        world.wait(121 if not held_s else 250)
+        assert ([each.result for each in (*agents, third)], len(world.loads)) == (["ok"] * 3, loads)
+
+
 def test_the_others_do_not_restart_for_an_agent_that_has_left():
     world = MemoryWorld(QWEN, ram=RAM_32_GB)
     *others, third = overlapping_agents(world, 3)

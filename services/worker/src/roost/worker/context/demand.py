@@ -66,7 +66,7 @@ class ContextDemand(NamedTuple):
 NO_DEMAND: Final = ContextDemand(0, 1)
 
 
-def unpausable_tokens(prompt: Input | UpstreamBody, max_tokens: int, *, resumes_grammars: bool) -> int:
+def unpausable_tokens(prompt: Input | UpstreamBody, max_tokens: int, *, resumes_grammars: bool, ignores_tools: bool) -> int:
     """Return the output that a stream is promised, or 0: all of one that cannot be continued, and a tool call if it offers tools."""
     if isinstance(prompt, UpstreamBody):
         if not prompt.http.is_stream or prompt.route.task is not Task.GENERATE:
@@ -79,7 +79,7 @@ def unpausable_tokens(prompt: Input | UpstreamBody, max_tokens: int, *, resumes_
     else:
         has_tools = isinstance(prompt, Chat) and bool(prompt.option_values().get("tools"))
     tokens = LONG_TOKENS + SHORT_ANSWER_TOKENS
-    return min(max_tokens or tokens, tokens) if has_tools else 0
+    return min(max_tokens or tokens, tokens) if has_tools and not ignores_tools else 0
 
 
 def demand_of(prompt: Input | UpstreamBody, max_tokens: int) -> ContextDemand:

@@ -58,7 +58,9 @@ class RequestFit:
             return need.merged(CacheNeed(likely=min(whole, limit)))
         if spec.engine == LLAMACPP or need is NO_NEED:
             return need
-        tokens = unpausable_tokens(self._prompt, self._demand.max_tokens, resumes_grammars=spec.engine != COMMAND)
+        tokens = unpausable_tokens(
+            self._prompt, self._demand.max_tokens, resumes_grammars=spec.engine != COMMAND, ignores_tools=spec.template_lacks_tools
+        )
         return need.merged(self._demand.need_with(tokens, limit)) if tokens else need
 
     def need_before_download(self) -> CacheNeed:

@@ -59,10 +59,15 @@ class OpenPrompt(NamedTuple):
 
 
 class AwaitedGrowth(NamedTuple):
-    """The larger KV cache for which a job waits behind other agents' steps, and when the first of those is overdue."""
+    """The larger KV cache for which a job waits behind other agents' steps, from `since` to `until` at most.
+
+    An agent that waits for it is expected to have ended by `done_at`.
+    """
 
     need: CacheNeed
-    overdue_at: float
+    since: float
+    until: float
+    done_at: float
 
 
 @dataclass(eq=False, slots=True)
@@ -135,6 +140,15 @@ class Job:
     def rank(self) -> tuple[int, int]:
         """Higher for a job that keeps its part of the KV cache before another."""
         return self.lease.priority, -self.number
+
+    @property
+    def may_not_pause(self) -> bool:
+        """Whether its response was planned with a part that cannot pause, such as a tool call."""
+        return self.lease.need.spare > 0
+
+    def can_wait_for(self, growth: AwaitedGrowth) -> bool:
+        """Return whether it would still meet its deadline, and has no client that is in the middle of its response."""
+        return not self.has_output and (self.deadline is None or self.deadline.at >= growth.done_at)
 
     def record_output(self) -> None:
         """Record that a part of the response exists, so that the job is neither re-routed nor too late if it returns to the queue."""

@@ -97,8 +97,8 @@ class Shortage(NamedTuple):
     With `max_restart_s`, conversations evict each other, and each eviction writes a whole one to disk. A larger cache is then worth a
     restart of that many seconds. If `all_tokens` is 0, the request could run now, and `own_tokens` would hold all conversations.
 
-    `is_for_tool_calls`: the request could run now, and `own_tokens` would let several call a tool at once. The others may pause for a
-    restart, which costs them `lost_s` of prefill.
+    `is_for_tool_calls`: the request could run now, and `own_tokens` would let several call a tool at once. A restart costs
+    the other conversations `lost_s` of prefill.
 
     `delays_restart`: a running request cannot pause, so a restart would have to wait for its end.
     """

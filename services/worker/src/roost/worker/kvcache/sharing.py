@@ -39,16 +39,23 @@ def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | N
         return None
     agents = min(table.layout.count, 2 * len(claims))  # those that start during these calls could not restart the server
     wanted_cells = round(NEXT_TURNS * cells * max(1.0, agents / len(claims)))
-    lost_s = sum(_lost_prefill_s(table, each) for each in running if each.is_continuable)
+    contents = [*map(_content_of, running), *(slot.content for slot in table.free())]
+    lost_s = sum(_lost_prefill_s(table, content) for content in contents)
     return Shortage(cells, wanted_tokens=wanted_cells, delays_restart=table.delays_restart(), is_for_tool_calls=True, lost_s=lost_s)
 
 
-def _lost_prefill_s(table: SlotTable, allocation: CacheAllocation) -> float:
-    """Return how long it would take to compute again what a running request loses in a restart."""
-    request, files = allocation.request, table.files
-    tokens = allocation.used_cells
-    content = SlotContent(replace(request.prompt, tokens=tokens), use=request.use._replace(is_paused=True))
-    return 0.0 if tokens < MIN_SAVED_TOKENS or files.would_save(content, tokens) else files.prefill_s(tokens)
+def _content_of(allocation: CacheAllocation) -> SlotContent:
+    """Return what a running request's slot would hold at a restart."""
+    request = allocation.request
+    return SlotContent(replace(request.prompt, tokens=allocation.used_cells), use=request.use._replace(is_paused=allocation.is_continuable))
+
+
+def _lost_prefill_s(table: SlotTable, content: SlotContent) -> float:
+    """Return how long it would take to compute again what a conversation loses in a restart."""
+    tokens = content.unsaved_tokens
+    if tokens < MIN_SAVED_TOKENS or content.use.is_background or table.files.would_save(content, tokens):
+        return 0.0
+    return table.files.prefill_s(tokens)
 
 
 def allocation_for(table: SlotTable, request: CacheRequest, allowance: Allowance, margin_tokens: int) -> CacheAllocation:

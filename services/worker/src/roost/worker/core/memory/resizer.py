@@ -76,7 +76,7 @@ class ModelResizer:
             return True
         return residency.running == 1 and self.grow(job, need._replace(required=0), now)
 
-    def grow(self, job: Job, need: CacheNeed, now: float) -> bool:
+    def grow(self, job: Job, need: CacheNeed, now: float, cause: Cause | None = None) -> bool:
         """Get a running job a larger cache. Return whether that is possible; the job is then back in the queue."""
         residency = job.lease.residency
         tokens = _tokens_of(residency)
@@ -90,9 +90,8 @@ class ModelResizer:
         else:
             job.outgrown_tokens = tokens
             job.was_growth_required = need.required > tokens
-            self._dispatcher.restart_for(
-                job, now, Cause("restarted", f"its requests needed more than its KV cache of {tokens} tokens"), is_for_cache=True
-            )
+            cause = cause or Cause("restarted", f"its requests needed more than its KV cache of {tokens} tokens")
+            self._dispatcher.restart_for(job, now, cause, is_for_cache=True)
         return True
 
     def can_grow(self, job: Job, need: CacheNeed, now: float) -> bool:
@@ -149,7 +148,7 @@ class ModelResizer:
             need = CacheNeed(own_tokens, all_tokens)
             is_quick = self._restart_s(job.replica) < max_restart_s and self._fits_free_memory(job.replica, need, now)
             is_due = is_quick or self._has_waited_long(job.replica)
-            is_first_in_line = not self._waits.seniors_running(job)
+            is_first_in_line = not self._waits.has_senior_running(job)
             if is_due and (is_first_in_line or not delays_restart) and self.grow(job, need, now):
                 return
             job.cache_wait_began_at = now

@@ -56,7 +56,7 @@ class Forwarder:
         # llama.cpp ends every stream with its timings.
         added = {} if self._traits.kind is ServerKind.LLAMA_CPP else request.usage_fields()
         trial = OptionTrial(self._rejected_options[request.route.path], added)
-        forwarded = _Forwarded(self._spec, self._client, self._traits, request, request_id, resume, trial)
+        forwarded = _Forwarded(self._spec, self._client, self._traits, request, request_id, resume, trial, has_paused=paused is not None)
         return run_request(self._client, self._traits, forwarded, paused)
 
 
@@ -75,7 +75,10 @@ class _Forwarded(Translation):
         request_id: str,
         resume: Resume | None,
         trial: OptionTrial,
+        *,
+        has_paused: bool,
     ) -> None:
+        self._has_paused = has_paused
         self._can_continue = request.http.can_continue and server_continues(traits.continues, request.route)
         if resume is not None and not (self._can_continue and resume.first_index < (request.max_tokens or math.inf)):
             resume = None
@@ -119,7 +122,8 @@ class _Forwarded(Translation):
             raise NotServedHere(f"{self._spec.name} has no tools", f"forward to {CHAT.path}")
         if request.route is CHAT and ignores_tools(self._spec, lambda name: request.field(name, object)) and not self._warnings:
             self._warnings = ((WARNING_HEADER, TOOLS_IGNORED),)
-            get_logger().warning("tools_ignored", model=self._spec.name, request_id=self.request_id, why=TOOLS_IGNORED)
+            if not self._has_paused:
+                get_logger().warning("tools_ignored", model=self._spec.name, request_id=self.request_id, why=TOOLS_IGNORED)
 
     async def _prompt_fields(self, replaced: Mapping[str, object]) -> Mapping[str, object]:
         """Return the fields that restate what llama.cpp cannot read in a prompt: a suffix, and WebP pictures. Raises InvalidField."""
