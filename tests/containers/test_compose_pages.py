@@ -9,7 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 import pytest
@@ -92,7 +92,8 @@ def test_the_first_command_prints_the_message_that_the_guide_shows(clone):
             eventually(lambda: lines[-1] in log.read_text() or up.poll(), what="the ready message")
             assert [line for line in lines if line not in log.read_text()] == [], log.read_text()[-4000:]
         finally:
-            os.killpg(up.pid, signal.SIGKILL)  # unlike Ctrl-C, this leaves the cluster for the next tests
+            with suppress(ProcessLookupError):
+                os.killpg(up.pid, signal.SIGKILL)  # unlike Ctrl-C, this leaves the cluster for the next tests
 
 
 @needs("grpcurl")

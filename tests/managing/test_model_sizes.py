@@ -1,12 +1,17 @@
 """`roost models`, `roost models show` and `roost top` agree on a loaded model's size. The GPU and vLLM are stand-ins."""
 
+import sys
+from pathlib import Path
+
 import pytest
 from engine_subjects import needs_xllamacpp
 from foreground import eventually
 from managed_cluster import managed_cluster
 from stand_in_gpus import MB, StandInGpus
-from tiny_gguf import write_tiny_gguf
 from vllm_stand_in import StandInVllm
+
+from roost.cluster.models.builtin_models import builtin_catalogue
+from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
 
@@ -20,7 +25,10 @@ def size_in(table, model):
 
 def test_every_command_gives_the_same_size_once_a_server_has_been_measured(tmp_path, monkeypatch):
     vllm = StandInVllm(tmp_path / "vllm")
-    gguf = f'[models.file]\nsource = "path:{write_tiny_gguf(tmp_path / "file.gguf")}"\n'
+    builtin = builtin_catalogue()
+    weights = ModelStore(builtin, Path("~/.cache/roost/models").expanduser()).prepare(builtin.get("smollm2-135m-instruct"), print)
+    source = f'source = "path:{weights}"'
+    gguf = f'[models.file]\n{source}\n[models.preset]\n{source}\npreset = "llama.cpp"\noptions.program = "{sys.executable}"\n'
     (tmp_path / "models.toml").write_text(gguf + vllm.entry("server", size="2GB"))
     with managed_cluster(tmp_path) as cluster:
         StandInGpus(tmp_path / "gpus", [24_000 * MB]).install(monkeypatch)
@@ -43,5 +51,12 @@ def test_every_command_gives_the_same_size_once_a_server_has_been_measured(tmp_p
         listed, top = cluster.roost("models"), cluster.roost("top", "--once", "--models")
         for model in ("file", "server"):
             assert size_in(listed, model) == size_in(top, model)
-            assert "roost models" in cluster.roost("models", "show", model)
+            assert ("file alone" in cluster.roost("models", "show", model)) is (model == "file")
+        assert size_in(listed, "preset") == size_in(listed, "file")
+
+        [before] = cluster.admin("fits", "file")
+        cluster.roost("unload", "file")
+        cluster.roost("load", "file")  # with the sizes that llama.cpp has reported
+        [after] = cluster.admin("fits", "file")
+        assert after.devices[-1].weights_bytes == pytest.approx(before.devices[-1].weights_bytes, rel=0.1)
         assert "name:" not in cluster.roost("models", "set", "file", "colour=red", code=2)

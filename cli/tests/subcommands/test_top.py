@@ -12,6 +12,7 @@ import sys
 import termios
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pyte
 import pytest
@@ -22,6 +23,7 @@ from roost.cli.top.drawing import render_page, render_screen
 from roost.cli.top.rows import WORKER_COLUMNS, Activity, activity_between, model_rows, worker_rows
 from roost.cli.top.view_state import DOWN, ENTER, ESCAPE, HELP, UP, ViewState, split_keys
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
+from roost.cluster.memory.pools import Footprint
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 
 
@@ -184,3 +186,12 @@ async def test_keys_work_on_a_terminal_and_its_state_is_restored(cluster: StandI
         os.write(seen.ours, b"q")
         assert await asyncio.wait_for(process.wait(), 60) == 0
         assert termios.tcgetattr(seen.theirs) == before
+
+
+def test_a_workers_details_give_a_models_memory_on_each_device() -> None:
+    state = cluster_of(worker(1))
+    [snapshot] = state.workers
+    status = ModelStatus("smol", ModelPhase.READY, 394 * 10**6, footprint=Footprint(1, 804 * 10**6, 90 * 10**6))
+    state = replace(state, workers=(replace(snapshot, state=replace(snapshot.state, models={"smol": status})),))
+    [line] = [line for line in worker_rows(state, {})[0].details if line.startswith("smol")]
+    assert ("804.0 MB" in line, "90.0 MB" in line, "394" in line) == (True, True, False)

@@ -119,7 +119,7 @@ def model_json(snapshot: ModelSnapshot) -> dict[str, Json]:
         "engine": snapshot.model.engine,
         "size_bytes": snapshot.model.size_bytes,
         "simulated": snapshot.model.is_simulated,
-        **attributes(snapshot.model, "context_tokens", "base", "download_bytes", "cannot_run"),
+        **attributes(snapshot.model, "context_tokens", "base", "download_bytes", "cannot_run", "file_bytes"),
         **({} if snapshot.model.group is None else {"group": list(snapshot.model.group.models)}),
         "ready_on": list(snapshot.ready_on),
         "loading_on": list(snapshot.loading_on),

@@ -35,7 +35,7 @@ def fit_lines(fits: Sequence[ModelFit], *, is_one_machine: bool = False) -> Iter
 
 
 def _shape(fit: ModelFit) -> str:
-    state = "loaded with" if fit.is_loaded else "needs this for"
+    state = "loaded with" if fit.is_loaded else "needs about the memory below for"
     if fit.replicas > 1:
         state = f"{fit.replicas} replicas, the first with"
     slots = f"{fit.slots} {'slot' if fit.slots == 1 else 'slots'}"
@@ -103,9 +103,9 @@ def totals_note(fits: Sequence[ModelFit]) -> list[str]:
     has_gpu = any(device.is_gpu for fit in fits for device in fit.devices)
     lines = []
     if has_gpu:
-        lines.append("A GPU's total is what `roost top --gpus` counts. It includes the driver's own memory for the process.")
+        lines.append("A GPU's total is what `roost top --gpus` counts. It includes the driver's part for the process.")
     if has_file:
         lines.append("The SIZE in `roost models` and `roost top` is the file alone.")
     elif has_gpu:
-        lines.append("The SIZE in `roost models` and `roost top` leaves that out, as does the server's own limit.")
+        lines.append("The SIZE in `roost models` and `roost top` is without the driver's part.")
     return ["", *lines] if lines else []

@@ -110,7 +110,15 @@ def _resident(label: str, model: ModelStatus, gpus: Sequence[str]) -> str:
     phase = "ready" if model.is_ready else f"ready in about {model.ready_in_s:.1f} s"
     pinned = ", pinned" if model.is_pinned else ""
     where = f", on {' '.join(gpus)}" if gpus else ""
-    return f"{label}: {phase}{pinned}, {size_text(model.size_bytes)}, {model.in_flight} running, {model.queued} queued{where}"
+    return f"{label}: {phase}{pinned}, {_memory_of(model)}, {model.in_flight} running, {model.queued} queued{where}"
+
+
+def _memory_of(model: ModelStatus) -> str:
+    footprint = model.footprint
+    if footprint is None or not footprint.gpus:
+        return size_text(model.size_bytes)
+    in_ram = f" + {size_text(footprint.host_bytes)} RAM" if footprint.host_bytes else ""
+    return f"{size_text(sum(footprint.gpu_sizes))}{in_ram}"
 
 
 def gpu_rows(state: ClusterState, *, is_one_machine: bool = False) -> list[TopRow]:

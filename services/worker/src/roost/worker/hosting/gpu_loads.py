@@ -133,9 +133,8 @@ class GpuLoads:
             raise
         names = [self._monitor.reader.cards[gpu].name for gpu in cards]
         setup = spec.gpu_setup or GpuSetup()
-        log.info(
-            "model_on_gpus", **log_fields(spec.replica_name), gpus=names, layers=setup.layers, expert_tensors_in_ram=len(setup.host_experts)
-        )
+        split = {"layers": setup.layers, "expert_tensors_in_ram": len(setup.host_experts)} if setup.layers else {}
+        log.info("model_on_gpus", **log_fields(spec.replica_name), gpus=names, **split)
         return model
 
     def _measured(self, started: ModelSpec, peaks: tuple[int, ...], is_complete: bool) -> None:  # noqa: FBT001

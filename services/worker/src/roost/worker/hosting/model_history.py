@@ -81,7 +81,8 @@ class ModelHistory:
             self._metrics.evicted(residency.model)
             get_logger().info("model_evicted", **log_fields(residency.name), size_bytes=residency.size_bytes, to_load=cause.detail)
         else:
-            get_logger().info("model_unloaded", **log_fields(residency.name), reason=cause.reason, detail=cause.detail)
+            detail = f"asked by {cause.detail}" if cause.reason == "operator" and cause.detail else cause.detail
+            get_logger().info("model_unloaded", **log_fields(residency.name), reason=cause.reason, detail=detail)
         if residency.why_not_asleep:
             cause = Cause(cause.reason, f"{cause.detail}; it could not sleep, because {residency.why_not_asleep}")
         self._emit(residency, "slept" if is_asleep else "unloaded", cause, ready_s)

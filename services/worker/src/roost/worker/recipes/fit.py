@@ -53,7 +53,7 @@ def fit_of(recipe: ModelRecipe, *, reads_tensors: bool = False, counted: Holding
     else:
         needs = llama_needs(file, spec)
         uses, in_ram = device_uses(needs, placement), set(placement.host_experts)
-        if reads_tensors:
+        if reads_tensors and needs.kind_of(placement) not in needs.corrections:  # llama.cpp's own report has the true size
             uses[-1] = uses[-1].plus(min(0, sum(file.layers()[0].values()) - input_bytes(file)))
         for layer in () if placement == ON_ONE_GPU else needs.layers[-sum(placement.split) :]:
             expert_bytes += layer.host_weights + sum(size for name, size in layer.experts.items() if name in in_ram)
