@@ -187,6 +187,7 @@ async def test_models_as_json_has_its_fixed_names(cluster: StandInCluster, roost
         "background_queued": 0,
         "queued": 0,
         "cannot_run": False,
+        "file_bytes": 0,
     }
 
 

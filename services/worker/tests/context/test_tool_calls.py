@@ -206,7 +206,7 @@ async def test_an_unstreamed_completion_has_the_ids_of_split_characters(tmp_path
     assert (response["content"], len(response["tokens"])) == ("a1\u00e9b1", response["tokens_predicted"])
 
 
-async def test_agents_that_start_together_get_a_cache_in_which_none_of_their_calls_is_held(tmp_path, monkeypatch):
+async def test_agents_that_start_together_get_a_cache_in_which_none_of_their_calls_is_held(tmp_path, space_for_one_agent, monkeypatch):
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
     async with serving(tmp_path) as running:
         with capture_logs() as logs:
@@ -241,7 +241,6 @@ async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path
         await asyncio.gather(first.task, second.task)
         return has_streamed
 
-    monkeypatch.setattr("roost.worker.core.memory.tool_calls.WAITED_STEPS", 0)
     monkeypatch.setattr("roost.worker.core.memory.resizer.MIN_WAITED_S", 0.1)
     async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
         assert not await streams_beside(FILE[200])
@@ -250,39 +249,18 @@ async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path
 
 
 @needs_meter
-async def test_an_agent_waits_for_a_streaming_call_and_a_restart_while_short_requests_run(
-    tmp_path, meter, small_start, space_for_one_agent, monkeypatch
-):
-    monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
-    monkeypatch.setattr("roost.worker.core.memory.tool_calls.MAX_FIRST_WAIT_S", 1e7)
+async def test_no_restart_for_agents_keeps_requests_waiting_while_a_call_streams(tmp_path, meter, small_start, space_for_one_agent):
     async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
         core = running.runtime.core
         meter.set_pace(0.02)
         first = Chat(running, "x" * 1000, **AGENT)
         await eventually(lambda: FILE[0].encode() in first.body)
         meter.set_pace(0.5)  # the call would now outlast the test
-        with capture_logs() as logs:
-            second = Chat(running, "y" * 1000, **AGENT)
-            await eventually(lambda: core.slots.waits.waiting)
-            await Chat(running, max_tokens=1).task
-            assert (first.task.done(), second.body, core.loads) == (False, b"", 1)
-            meter.set_pace(0)
-            assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
-        assert (core.loads, [line for line in logs if line["event"] == "tool_call_held"]) == (2, [])
-
-
-@needs_meter
-async def test_an_agent_stops_waiting_for_a_call_that_is_overdue(tmp_path, meter, small_start, space_for_one_agent, monkeypatch):
-    monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1.0)
-    monkeypatch.setattr("roost.worker.core.memory.tool_calls.HELD_STEPS", 1e6)
-    async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
-        meter.set_pace(0.02)
-        first = Chat(running, "x" * 1000, **AGENT)
-        await eventually(lambda: FILE[0].encode() in first.body)
-        meter.set_pace(0.5)
+        core.sizer.demand["m"].record_wait(0, 2e6)
         second = Chat(running, "y" * 1000, **AGENT)
         await eventually(lambda: second.body)
-        assert (first.task.done(), running.runtime.core.loads) == (False, 1)
+        await Chat(running, max_tokens=1).task
+        assert (first.task.done(), core.loads) == (False, 1)
         meter.set_pace(0)
         assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
 
@@ -307,13 +285,6 @@ async def test_a_chat_takes_no_more_ram_than_one_whole_context(tmp_path):
         await Chat(running, "x" * 20_000, max_tokens=32_000).answer()
         one_context = running.runtime.core.sizer.options_of("m").sizes.covering(32_768)
         assert running.runtime.core.cache.get("m").holding.size_bytes <= one_context.holding.size_bytes
-
-
-async def test_a_lone_agent_takes_little_more_ram_than_one_whole_context(tmp_path):
-    async with serving(tmp_path, FORCED, trained=32_768) as running:
-        await Chat(running, "x" * 20_000, **AGENT).answer()
-        one_context = running.runtime.core.sizer.options_of("m").sizes.covering(32_768)
-        assert running.runtime.core.cache.get("m").holding.size_bytes <= 1.2 * one_context.holding.size_bytes
 
 
 async def test_a_stated_context_still_gets_space_for_a_second_agent(tmp_path):

@@ -141,14 +141,15 @@ def test_a_second_agent_asks_for_a_restart_unless_the_first_is_background_work_a
     assert is_background or (effect.shortage.lost_s == 0) == is_saved
 
 
-def test_a_restart_for_agents_counts_the_unsaved_prefill_of_a_call_that_streams(monkeypatch):
+def test_a_restart_for_agents_counts_the_unsaved_prefill_of_an_idle_conversation(monkeypatch):
     monkeypatch.setattr(Files, "would_save", lambda *_: False)
-    cache = Cache(32_768, 131_072)
-    assert cache.manager.promise_tool_call(cache.start(20_000, offers_tools=True))
-    second = cache.request(500, offers_tools=True)
+    cache = Cache(16_384, 131_072)
+    cache.manager.release(cache.start(5000), CallOutcome(Ending.COMPLETE, 5000, 10))
+    cache.start(100, offers_tools=True)
+    second = cache.request(100, offers_tools=True)
     second.may_evict = False
     [effect] = cache.manager.arrive(second)
-    assert (effect.shortage.delays_restart, effect.shortage.lost_s > 0) == (True, True)
+    assert effect.shortage.lost_s > 0
 
 
 @pytest.mark.parametrize(("tokens_per_s", "pauses"), [(20, False), (900, True)])

@@ -40,7 +40,6 @@ class Request:
     restarts: list = field(default_factory=list)
     lasts_s: float = 0.0  # of each segment, whatever its tokens
     timeout_s: float = 0.0
-    has_asked: bool = False  # for a cache that holds all agents' calls
     is_held: bool = False  # it has run without the space for its tool call
 
 
@@ -137,7 +136,6 @@ class MemoryWorld:
 
     def _review(self):
         self.core.resizer.review(self.now, {each.name: level for each, level in self.pressure.items() if each.stage is Stage.READY})
-        self.core.tool_calls.review(self.now)
         self._at(1.0, self._review)
 
     def perform(self):
@@ -161,8 +159,6 @@ class MemoryWorld:
                 assert not residency.running
                 self._at(0.1, lambda: self.core.lifecycle.closed(residency, self.now))
             case Grant(job) if not self.requests[job].result:
-                if self.core.tool_calls.resume(job, self.now):
-                    return
                 self.core.resizer.resumed(job, self.now)
                 if not (self.requests[job].has_tools and self.core.resizer.prepare(job, job.lease.need, self.now)):
                     self._run(self.requests[job])
@@ -184,8 +180,8 @@ class MemoryWorld:
             else:
                 self.end(request, "cut")
             return
-        if request.has_tools and self._waits_for_calls(request, capacity):
-            return
+        if request.has_tools:
+            self._check_call_space(request, capacity)
         reserved = sum(other.cells for other in self.requests.values() if other.model == request.model)
         if reserved + tokens + segment > capacity:
             resizer.wait_for_cache(job, tokens + segment, reserved + tokens + segment, self.now)
@@ -194,15 +190,10 @@ class MemoryWorld:
         resizer.admitted(job, self.now)
         self._at(request.lasts_s or segment / TOKENS_PER_S, lambda: self._end_segment(request, segment))
 
-    def _waits_for_calls(self, request, capacity):
+    def _check_call_space(self, request, capacity):
         agents = [request, *(other for other in self.requests.values() if other.model == request.model and other.has_tools and other.cells)]
         cells = sum(min(LIMIT, each.prompt + CALL_TOKENS) for each in agents)
         request.is_held = len(agents) > 1 and cells > capacity
-        if request.has_asked or not request.is_held:
-            return False
-        request.has_asked = True
-        need = CacheNeed(likely=cells, ample=2 * cells)
-        return self.core.tool_calls.request(request.job, need, self.now, lost_s=0.0, has_streaming_call=True)
 
     def _end_segment(self, request, segment):
         if request.result:

@@ -58,18 +58,6 @@ class OpenPrompt(NamedTuple):
     hashes: PromptHashes
 
 
-class AwaitedGrowth(NamedTuple):
-    """The larger KV cache for which a job waits behind other agents' steps, from `since` to `until` at most.
-
-    An agent that waits for it is expected to have ended by `done_at`.
-    """
-
-    need: CacheNeed
-    since: float
-    until: float
-    done_at: float
-
-
 @dataclass(eq=False, slots=True)
 class JobDeadline:
     """A request's deadline, with the data needed to predict whether the request will meet it."""
@@ -112,7 +100,6 @@ class Job:
     was_growth_required: bool = False  # that restart could evict
     cache_wait_began_at: float | None = None  # while it waits for other requests' KV cache
     crowded_need: CacheNeed = NO_NEED  # the cache that would have ended its last such wait
-    awaited_growth: AwaitedGrowth | None = None
     conversation: TrackedConversation | None = None  # None for background work
     calls_tool: bool = False  # its response does; set by the caller before it releases the job
     will_be_resent: bool = False  # the model's server lacks its API; set in the same way
@@ -140,15 +127,6 @@ class Job:
     def rank(self) -> tuple[int, int]:
         """Higher for a job that keeps its part of the KV cache before another."""
         return self.lease.priority, -self.number
-
-    @property
-    def may_not_pause(self) -> bool:
-        """Whether its response was planned with a part that cannot pause, such as a tool call."""
-        return self.lease.need.spare > 0
-
-    def can_wait_for(self, growth: AwaitedGrowth) -> bool:
-        """Return whether it would still meet its deadline, and has no client that is in the middle of its response."""
-        return not self.has_output and (self.deadline is None or self.deadline.at >= growth.done_at)
 
     def record_output(self) -> None:
         """Record that a part of the response exists, so that the job is neither re-routed nor too late if it returns to the queue."""

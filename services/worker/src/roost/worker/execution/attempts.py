@@ -218,9 +218,7 @@ class RequestAttempts:
         elif shortage.is_for_tool_calls and response is not None:
             response.may_evict = True
             need = CacheNeed(likely=shortage.own_tokens, ample=shortage.wanted_tokens)
-            run.is_queued = self._core.tool_calls.request(
-                job, need, now, lost_s=shortage.lost_s, has_streaming_call=shortage.delays_restart
-            )
+            run.is_queued = self._core.tool_calls.request(job, need, shortage.lost_s, now)
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
             run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, shortage.max_restart_s, now)
@@ -308,8 +306,6 @@ class RequestAttempts:
         run.release_adapter()
         run.is_queued = False
         await self._waiters.wait(run.job)
-        while self._core.tool_calls.resume(run.job, self._clock()):
-            await self._waiters.wait(run.job)
         self._resizer.resumed(run.job, self._clock())
 
     async def _reconcile(self, run: AdmittedRequest) -> None:

@@ -26,12 +26,13 @@ NEXT_TURNS: Final = 1.25  # by which the agents' conversations are expected to g
 
 
 def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | None:
-    """Return the cache in which all foreground requests that offer tools could call one at once, if this one is smaller."""
-    if not (claim.offers_tools and claim.may_grow):
+    """Return the cache in which all foreground requests that offer tools could call one at once, if this one is smaller.
+
+    Return None while a request runs that cannot pause. A restart would wait for it, which may take minutes.
+    """
+    if not (claim.offers_tools and claim.may_grow) or table.delays_restart():
         return None
     running = [each for each in table.active() if not each.request.use.is_background]
-    if any(not each.is_continuable and not (each in running and each.request.claim.offers_tools) for each in table.active()):
-        return None  # a restart would wait for a response that may take far longer than an agent's step
     claims = [claim, *(each.request.claim for each in running if each.request.claim.offers_tools)]
     limit = table.layout.context_limit
     cells = sum(min(limit, each.cells_for(min(each.max_tokens or LONG_TOKENS, LONG_TOKENS))) for each in claims)
@@ -41,13 +42,13 @@ def shortage_for_tool_calls(table: SlotTable, claim: CacheClaim) -> Shortage | N
     wanted_cells = round(NEXT_TURNS * cells * max(1.0, agents / len(claims)))
     contents = [*map(_content_of, running), *(slot.content for slot in table.free())]
     lost_s = sum(_lost_prefill_s(table, content) for content in contents)
-    return Shortage(cells, wanted_tokens=wanted_cells, delays_restart=table.delays_restart(), is_for_tool_calls=True, lost_s=lost_s)
+    return Shortage(cells, wanted_tokens=wanted_cells, is_for_tool_calls=True, lost_s=lost_s)
 
 
 def _content_of(allocation: CacheAllocation) -> SlotContent:
     """Return what a running request's slot would hold at a restart."""
     request = allocation.request
-    return SlotContent(replace(request.prompt, tokens=allocation.used_cells), use=request.use._replace(is_paused=allocation.is_continuable))
+    return SlotContent(replace(request.prompt, tokens=allocation.used_cells), use=request.use._replace(is_paused=True))
 
 
 def _lost_prefill_s(table: SlotTable, content: SlotContent) -> float:

@@ -11,7 +11,6 @@ from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions
 GPU_TOKENS: Final = 4096  # a cache up to this size may push weights off the GPUs, as in llama.cpp's fitting
 OFFLOAD_GROWTH: Final = 1.5  # a cache that pushes weights to RAM gets this multiple of its need, or each turn would restart the model
 SPARE_SLOTS: Final = 8  # the most requests that a cache is sized for before they have come
-SPARE_RAM_SHARE: Final = 0.2  # of the memory that the model takes with one whole context, in addition to it
 
 
 class Claim(NamedTuple):
@@ -98,10 +97,9 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         if not claim.is_generous:
             return MemoryChoice(ample)
         generous = _generous(claim, memory, ample, largest_in)
-        for_two = max(generous.tokens, ample.tokens + need.spare)
-        most_tokens = max(for_two, _most_unasked_tokens(claim, sizes, generous))
-        spare_tokens = min(_tokens_with_spare(claim, memory, ample, largest_in), most_tokens)
+        spare_tokens = _tokens_with_spare(claim, memory, ample, largest_in)
         option = sizes.largest(generous, spare_tokens, lambda each: memory.free.has_space_for(each.holding) and is_as_fast(each, generous))
+        for_two = max(generous.tokens, ample.tokens + need.spare)
         return MemoryChoice(option._replace(spare_tokens=max(0, option.tokens - for_two)))
 
     for wanted, surpluses in ((likely, memory.surpluses), (required, memory.surpluses), (required, memory.last_surpluses)):
@@ -170,7 +168,10 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
 def _tokens_with_spare(
     claim: Claim, memory: MemoryView, low: RunOption, largest_in: Callable[[FreeMemory, RunOption, int], RunOption]
 ) -> int:
-    """Return the cache with a spare part for each further slot, or as much as leaves any one other model a cache like that of `low`."""
+    """Return the cache with a spare part for each further slot, or as much as leaves any one other model a cache like that of `low`.
+
+    In RAM too, although all of it is resident: once a tool call streams, no restart can make space for the next agent.
+    """
     wanted_tokens = low.tokens + (min(low.slots, SPARE_SLOTS) - 1) * claim.need.spare
     if wanted_tokens <= low.tokens:
         return 0
@@ -183,21 +184,6 @@ def _tokens_with_spare(
     if rival is not None:
         free.claim(rival)
     return min(wanted_tokens, largest_in(free, low, wanted_tokens + low.tokens).tokens - low.tokens)
-
-
-def _most_unasked_tokens(claim: Claim, sizes: CacheSizes, low: RunOption) -> int:
-    """Return the largest cache for a third and later agent that have not come.
-
-    In RAM all of it is resident, so it stays near llama.cpp's own size. The model restarts when they do come.
-    """
-    one_context = sizes.covering(claim.options.context_tokens)
-    allowed_bytes = _ram_bytes(one_context) + SPARE_RAM_SHARE * one_context.holding.size_bytes
-    return sizes.largest(low, sizes.most, lambda option: _ram_bytes(option) <= allowed_bytes).tokens
-
-
-def _ram_bytes(option: RunOption) -> int:
-    footprint = option.holding.footprint
-    return option.holding.size_bytes if footprint is None or not footprint.gpus else footprint.host_bytes
 
 
 def _beside_unloaded(memory: MemoryView, option: RunOption) -> tuple[FreeMemory, int]:

@@ -11,8 +11,6 @@ class CacheWaits:
     A job that has found the cache too full sleeps until another job of its model frees some. Junior jobs may pass it as long as a senior
     one runs, since it would wait for that one anyway. If it is then still kept out, they must pause or end, and no others start. A job is
     senior by its priority, and then by its age. A *parked* job is background work that waits until its model may restart.
-
-    A job that awaits a growth which it can do without holds back only the juniors that would delay the restart and can afford to wait.
     """
 
     def __init__(self) -> None:
@@ -77,15 +75,9 @@ class CacheWaits:
     def has_senior_running(self, job: Job) -> bool:
         return any(other.replica == job.replica and other.rank > job.rank for other in self._running)
 
-    def running_beside(self, job: Job) -> list[Job]:
-        """Return the other running jobs of a job's replica."""
-        return [other for other in self._running if other.replica == job.replica and other is not job]
-
     def _holds_back(self, waiting: Job, job: Job) -> bool:
         if waiting.replica != job.replica or waiting.lease.residency is not job.lease.residency:
             return False
         if waiting.rank <= job.rank:
             return False
-        if waiting.awaited_growth is not None:
-            return job.may_not_pause and job.can_wait_for(waiting.awaited_growth)
         return not self.has_senior_running(waiting)
