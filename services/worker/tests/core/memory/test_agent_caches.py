@@ -5,6 +5,7 @@ import pytest
 from memory_world import CALL_TOKENS, LIMIT, MemoryWorld
 
 from roost.worker.context.demand import ContextDemand
+from roost.worker.core.cache.shared_ram import RamPlace
 from roost.worker.core.memory.options import CacheNeed
 
 PROMPT = 15_000
@@ -26,9 +27,10 @@ def test_two_models_whose_agents_take_turns_both_stay_loaded(for_caches, is_on_g
 
 
 @pytest.mark.parametrize(("ram", "rest_s"), [(200_000, 1), (200_000, 16), (10_000 + 44_000, 1)])
-def test_a_held_call_gets_the_next_one_a_cache_that_holds_it(ram, rest_s):
+def test_a_held_call_gets_the_next_one_a_cache_that_holds_it(ram, rest_s, monkeypatch):
+    monkeypatch.setattr("roost.worker.core.memory.choice._unwanted_ram_bytes", lambda *_: 0)
     world = MemoryWorld({"m": 10_000}, ram=ram)
-    request = world.send("m", 3000, output=1000 * rest_s)
+    request = world.send("m", 3000, output=1000 * rest_s, has_tools=True)
     world.wait(2.5)
     assert world.running("m").tokens < 43_000
     world.core.resizer.record_wait(request.job, 43_000, 60, world.now)
@@ -69,11 +71,26 @@ def test_a_chat_takes_no_ram_for_agents():
     assert world.running("m").tokens <= LIMIT
 
 
-def test_the_ram_for_agents_that_have_not_come_leaves_space_for_another_model():
-    world = MemoryWorld({"m": QWEN, "other": QWEN}, ram=RAM_32_GB)
+@pytest.mark.parametrize(("ram", "has_space"), [(160_000, False), (2 * RAM_32_GB, True)])
+def test_agents_that_have_not_come_get_only_the_ram_that_no_other_model_could_use(ram, has_space):
+    world = MemoryWorld({"m": QWEN, "a": QWEN, "b": QWEN}, ram=ram)
+    world.send("m", PROMPT, has_tools=True, lasts_s=600)  # so that it cannot shrink
+    world.wait(5)
+    assert [world.ask(name, 500).result for name in "abab"] == ["ok"] * 4
+    assert [name for name, _ in world.loads] == ["m", "a", "b"]
+    assert (world.running("m").tokens >= 4 * TURN) is has_space
+
+
+@pytest.mark.parametrize("is_pinned", [False, True], ids=["shared RAM", "a pin"])
+def test_agents_that_have_not_come_get_little_ram_if_it_could_not_be_taken_back(is_pinned):
+    world = MemoryWorld({"m": QWEN}, ram=RAM_32_GB)
+    if is_pinned:
+        world.core.commands.preload("m", world.now, is_pinned=True)
+        world.wait(5)
+    else:
+        world.core.cache.share_ram(RamPlace("ram", RAM_32_GB, 0, "w")).set_siblings([], world.now)
     world.ask("m", PROMPT, has_tools=True)
-    assert world.ask("other", PROMPT).result == "ok"
-    assert [name for name, _ in world.loads] == ["m", "other"]
+    assert world.running("m").holding.size_bytes <= 1.2 * world.option("m", LIMIT).holding.size_bytes
 
 
 @pytest.mark.parametrize(
