@@ -18,7 +18,6 @@ from local_cluster import LocalCluster
 from unique_ports import free_port
 
 from roost.client import Generation, RoostClient
-from roost.worker.requests.preflight import FAILURE_TTL_S
 
 pytestmark = pytest.mark.slow
 MODELS = 12
@@ -136,7 +135,6 @@ async def test_a_worker_that_cannot_load_is_tried_once_per_model_is_reported_and
 
             with completions(dead):  # repair the broken worker, and drain the other
                 await client.drain_worker("fine")
-                await asyncio.sleep(FAILURE_TTL_S)  # until then, the worker repeats the result of its last check
                 served = [
                     await client.generate_text(f"shared-{number}", "go", max_tokens=4, timeout_s=HANG_TIMEOUT_S) for number in range(MODELS)
                 ]

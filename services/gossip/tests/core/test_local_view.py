@@ -10,7 +10,7 @@ import pytest
 
 from roost.cluster.errors import NoWorkers
 from roost.cluster.view import NEVER_S, ClusterView
-from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, ModelTiming, WorkerState
+from roost.cluster.worker_state import CatalogueModel, Liveness, ModelFailure, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.gossip.core.local_view import ARRIVAL_S, LocalView, sidecar_scheduler_config
 from roost.gossip.core.records import DemandRecord, records_of
 from roost.gossip.protocol.counters import Counters
@@ -252,3 +252,13 @@ def test_a_sidecar_defers_a_request_for_a_loads_cost_to_others_but_not_for_a_slo
     [answered] = [effect for effect in world.decider.effects() if isinstance(effect, ResultEffect)]
     assert isinstance(answered.result, Decision)
     assert isinstance(world.decider.schedule(request, 10.3), Decision)
+
+
+def test_a_backoff_starts_when_the_failure_arrives_although_the_load_record_is_older() -> None:
+    world = world_with_worker()
+    assert world.decide(10.1) == "worker-1"
+    world.publishes(models={}, failing={"a": ModelFailure(1, 0, "its server is down")})
+    world.local.refresh(12.0)
+    with pytest.raises(NoWorkers):
+        world.decide(12.7)
+    assert world.decide(13.1) == "worker-1"

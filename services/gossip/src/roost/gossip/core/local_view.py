@@ -6,6 +6,7 @@ sidecar published it. Updates are applied lazily, when the scheduler reads worke
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -74,6 +75,7 @@ class _RemoteMember:
     records: RemoteWorker
     report: RemoteReport | None = None  # None if the member has no worker, or its records are unreadable
     reported_at: float = 0.0
+    failed_at: float = -math.inf  # when a change of its models' failures arrived
     loading_since: Mapping[str, float] = field(default_factory=dict)  # when each model was first seen loading
     demand: Rates = ()  # the request rates last passed to the scheduler
     has_new_records: bool = True
@@ -193,6 +195,9 @@ class LocalView:
             loading = {name: status for name, status in reported.items() if status.ready_in_s}
             since = other.loading_since
             other.loading_since = {name: since[name] if models.get(name) == status else now for name, status in loading.items()}
+        failing = {} if other.report is None else other.report.state.failing
+        if report is not None and report.state.failing and report.state.failing != failing:
+            other.failed_at = now
         other.report, other.has_catalogue_in_view = report, other.has_catalogue_in_view and _has_same_catalogue(other.report, report)
 
     def _update_worker(self, name: str, other: _RemoteMember, report: RemoteReport, now: float) -> None:
@@ -209,8 +214,10 @@ class LocalView:
             loading_for_s={name: now - since for name, since in other.loading_since.items()},
             has_catalogue=not (other.has_catalogue_in_view and name in self._entries),
         )
+        # A backoff starts at this time. The load record can be older than a failure by a whole first backoff.
+        heard_at = max(written_at, other.failed_at)
         try:
-            other.has_catalogue_in_view = self._emit(Gossiped(state, liveness, written_at, written_at - ARRIVAL_S), now)
+            other.has_catalogue_in_view = self._emit(Gossiped(state, liveness, heard_at, written_at - ARRIVAL_S), now)
         except NoCapacity:
             self._counters.count("view_full")
             other.has_catalogue_in_view = False
