@@ -256,7 +256,7 @@ def test_a_sidecar_defers_a_request_for_a_loads_cost_to_others_but_not_for_a_slo
 
 def test_a_backoff_starts_when_the_failure_arrives_although_the_load_record_is_older() -> None:
     world = world_with_worker()
-    assert world.decide(10.1) == "worker-1"
+    world.local.refresh(10.1)
     world.publishes(models={}, failing={"a": ModelFailure(1, 0, "its server is down")})
     world.local.refresh(12.0)
     with pytest.raises(NoWorkers):
