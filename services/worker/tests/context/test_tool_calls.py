@@ -5,6 +5,7 @@ import json
 import shutil
 from dataclasses import replace
 
+import psutil
 import pytest
 from engine_subjects import needs_xllamacpp
 from forced_pauses import pause_every
@@ -16,7 +17,7 @@ from structlog.testing import capture_logs
 
 from roost.cluster.chat import Chat as PlainChat
 from roost.cluster.chat import ChatMessage
-from roost.cluster.errors import HandedOver
+from roost.cluster.errors import EngineFailed, HandedOver
 from roost.relay.deltas import JoinedResponse
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
@@ -25,6 +26,7 @@ from roost.worker.core.request_status import GenerationPhase
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of
 from roost.worker.engines.slots import claims, pool
 from roost.worker.engines.upstream.client import UpstreamClient
+from roost.worker.kvcache.tool_calls import ToolCallSpace
 from roost.worker.recipes import options
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 from roost.worker.requests.progress import RequestProgress
@@ -215,54 +217,83 @@ async def test_agents_that_start_together_get_a_cache_in_which_none_of_their_cal
     assert not [line for line in logs if line["event"] == "tool_call_held"]
 
 
+SHORT_START = [*TEXT[:3], *call_pieces(FILE)]
+
+
+@pytest.fixture
+def waiting(monkeypatch, space_for_one_agent):
+    """The agents that have begun to wait for others' calls. Their steps count as so long that no wait ends by its limit."""
+    found, begin_wait = [], ToolCallSpace.begin_wait
+    monkeypatch.setattr(ToolCallSpace, "begin_wait", lambda space, request: (found.append(request), begin_wait(space, request)))
+    monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
+    monkeypatch.setattr("roost.worker.core.memory.tool_calls.FIRST_WAIT_S", 1e6)
+    return found
+
+
+async def endless_call(running, meter):
+    """Return an agent whose call streams, and would outlast the test."""
+    meter.set_pace(0.02)
+    agent = Chat(running, "w" * 1000, **AGENT)
+    await eventually(lambda: FILE[0].encode() in agent.body)
+    meter.set_pace(0.5)
+    return agent
+
+
 @needs_meter
-async def test_agents_that_start_during_others_calls_stream_their_own(tmp_path, meter, small_start):
-    async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
-        meter.set_pace(0.02)
-        agents = []
-        for letter in "wxyz":
+@pytest.mark.parametrize("memory", ["2GB", "shared:2GB"])
+async def test_agents_that_start_during_a_call_get_one_restart_after_it_and_keep_nobody_out(tmp_path, meter, small_start, waiting, memory):
+    async with serving(tmp_path, SHORT_START, memory=memory, trained=8192) as running:
+        with capture_logs() as logs:
+            agents = [await endless_call(running, meter), *(Chat(running, letter * 1000, **AGENT) for letter in "xy")]
+            await eventually(lambda: len(waiting) == 2)
+            await Chat(running, max_tokens=1).task
+            assert (agents[0].task.done(), running.runtime.core.loads) == (False, 1)
+            meter.set_pace(0)
+            assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 3
+        assert running.runtime.core.loads == 2
+    assert not [line for line in logs if line["event"] in ("tool_call_held", "response_paused")]
+
+
+@needs_meter
+async def test_an_agent_that_stops_waiting_for_a_call_causes_no_restart(tmp_path, meter, small_start, waiting):
+    async with serving(tmp_path, SHORT_START, trained=8192) as running:
+        first, second = await endless_call(running, meter), Chat(running, "x" * 1000, **AGENT)
+        await eventually(lambda: waiting)
+        second.task.cancel()
+        meter.set_pace(0)
+        await first.task
+        await Chat(running, "y" * 1000, **AGENT).task
+        assert running.runtime.core.loads == 1
+
+
+@needs_meter
+async def test_a_call_that_outlasts_a_wait_is_not_waited_for_again_and_the_cache_grows_later(
+    tmp_path, meter, small_start, waiting, monkeypatch
+):
+    monkeypatch.setattr("roost.worker.core.memory.tool_calls.FIRST_WAIT_S", 0.1)
+    monkeypatch.setattr("roost.worker.core.memory.resizer.MIN_WAITED_S", 0.0)
+    async with serving(tmp_path, SHORT_START, trained=8192) as running:
+        agents = [await endless_call(running, meter)]
+        for letter in "xy":
             agents.append(Chat(running, letter * 1000, **AGENT))
-            await eventually(lambda: FILE[0].encode() in agents[-1].body)
-        assert (FILE[-1].encode() in agents[0].body, running.runtime.core.loads) == (False, 1)
+            await eventually(lambda: TEXT[2].encode() in agents[-1].body)
+        assert (len(waiting), running.runtime.core.loads) == (1, 1)
         meter.set_pace(0)
-        assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 4
-
-
-@needs_meter
-async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path, meter, small_start, space_for_one_agent, monkeypatch):
-    async def streams_beside(last_word):
-        meter.set_pace(0.02)
-        first = Chat(running, "x" * 1000, **AGENT)
-        await eventually(lambda: FILE[0].encode() in first.body)
-        second = Chat(running, "y" * 1000, **AGENT)
-        await eventually(lambda: FILE[0].encode() in second.body or last_word.encode() in first.body)
-        has_streamed = FILE[0].encode() in second.body
-        meter.set_pace(0)
-        await asyncio.gather(first.task, second.task)
-        return has_streamed
-
-    monkeypatch.setattr("roost.worker.core.memory.resizer.MIN_WAITED_S", 0.1)
-    async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
-        assert not await streams_beside(FILE[200])
+        assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 3
+        running.runtime.core.times.set_load_s("m", 0.01)
         await eventually(lambda: running.runtime.core.loads > 1)
-        assert await streams_beside(FILE[-1])
 
 
 @needs_meter
-async def test_no_restart_for_agents_keeps_requests_waiting_while_a_call_streams(tmp_path, meter, small_start, space_for_one_agent):
-    async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
-        core = running.runtime.core
-        meter.set_pace(0.02)
-        first = Chat(running, "x" * 1000, **AGENT)
-        await eventually(lambda: FILE[0].encode() in first.body)
-        meter.set_pace(0.5)  # the call would now outlast the test
-        core.sizer.demand["m"].record_wait(0, 2e6)
-        second = Chat(running, "y" * 1000, **AGENT)
-        await eventually(lambda: second.body)
-        await Chat(running, max_tokens=1).task
-        assert (first.task.done(), core.loads) == (False, 1)
+async def test_an_agent_that_waits_for_a_call_ends_if_the_server_crashes(tmp_path, meter, small_start, waiting):
+    async with serving(tmp_path, SHORT_START, trained=8192) as running:
+        first, second = await endless_call(running, meter), Chat(running, "x" * 1000, **AGENT)
+        await eventually(lambda: waiting)
+        psutil.Process(running.runtime.host.model(next(iter(running.runtime.core._dispatcher.holders.values()))).pid).kill()
         meter.set_pace(0)
-        assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
+        results = await asyncio.gather(first.task, second.task, return_exceptions=True)
+        assert all(not isinstance(each, Exception) or isinstance(each, EngineFailed) for each in results)
+        assert (await Chat(running, **AGENT).answer())[2] == [{"text": "".join(FILE)}]
 
 
 async def test_tools_that_the_template_ignores_get_no_cache(tmp_path, small_start):

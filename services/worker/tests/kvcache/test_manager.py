@@ -152,6 +152,83 @@ def test_a_restart_for_agents_counts_the_unsaved_prefill_of_an_idle_conversation
     assert effect.shortage.lost_s > 0
 
 
+def streaming_call(cache, tokens=15_000):
+    request = cache.start(tokens, offers_tools=True)
+    assert cache.manager.promise_tool_call(request)
+    return request
+
+
+def new_agent(cache, tokens=15_000, priority=0):
+    request = cache.request(tokens, offers_tools=True)
+    request.may_evict = False
+    request.rank = priority, request.rank[1]
+    return request
+
+
+def test_an_agent_that_arrives_during_a_call_may_wait_for_its_end_and_counts_as_present_meanwhile():
+    cache = Cache(50_000, 32_768)
+    tool_calls = cache.manager.tool_calls
+    first, second, third = streaming_call(cache), streaming_call(cache), new_agent(cache)
+    [grow] = cache.manager.arrive(third)
+    assert (grow.shortage.is_for_tool_calls, grow.shortage.delays_restart) == (True, True)
+    tool_calls.begin_wait(third)
+    cache.manager.release(first, CallOutcome(Ending.COMPLETE))
+    assert tool_calls.is_worth_waiting(third)
+    assert tool_calls.shortage(new_agent(cache)).delays_restart
+    cache.manager.release(second, CallOutcome(Ending.COMPLETE))
+    assert not tool_calls.is_worth_waiting(third)
+    assert tool_calls.end_wait(third, grow.shortage) == grow.shortage._replace(delays_restart=False)
+    assert tool_calls.shortage(new_agent(cache, 30_000)) is None
+
+
+def test_nobody_waits_twice_for_one_call_but_for_the_next():
+    cache = Cache(40_000, 32_768)
+    long = streaming_call(cache)
+    cache.manager.tool_calls.give_up()
+    assert cache.manager.tool_calls.shortage(new_agent(cache)) is None
+    cache.manager.release(long, CallOutcome(Ending.COMPLETE))
+    streaming_call(cache, 100)
+    assert cache.manager.tool_calls.shortage(new_agent(cache, 30_000)).delays_restart
+
+
+def test_an_urgent_agent_waits_for_no_less_urgent_call():
+    cache = Cache(40_000, 32_768)
+    streaming_call(cache)
+    assert kinds(cache.manager.arrive(new_agent(cache, priority=5))) == [RunCall]
+
+
+def test_no_restart_for_agents_loses_a_held_call():
+    cache = Cache(40_000, 32_768)
+    first, held = streaming_call(cache), cache.start(15_000, offers_tools=True)
+    assert not cache.manager.promise_tool_call(held)
+    cache.manager.release(first, CallOutcome(Ending.COMPLETE))
+    assert cache.manager.tool_calls.shortage(new_agent(cache)).delays_restart
+
+
+@pytest.mark.parametrize(
+    ("max_tokens", "recovery", "is_background", "restarts"),
+    [(200, Recovery.CONTINUE, False, True), (4000, Recovery.NONE, True, True), (4000, Recovery.NONE, False, False)],
+    ids=["a short response", "background work", "a long stream that cannot pause"],
+)
+def test_other_requests_that_cannot_pause_prevent_a_restart_for_agents_only_if_they_may_take_long(
+    max_tokens, recovery, is_background, restarts
+):
+    cache = Cache(40_000, 32_768)
+    cache.start(15_000, offers_tools=True)
+    other = cache.start(100, max_tokens, recovery=recovery)
+    other.use = other.use._replace(is_background=is_background)
+    shortage = cache.manager.tool_calls.shortage(new_agent(cache))
+    assert (shortage and shortage.delays_restart) is (False if restarts else None)
+
+
+def test_an_upper_bound_on_a_running_agents_prompt_causes_no_restart():
+    cache = Cache(40_000, 32_768)
+    first = cache.request(20_000, offers_tools=True, is_counted=False)
+    cache.manager.arrive(first)
+    cache.manager.progress(first, 10_000, 1)
+    assert kinds(cache.manager.arrive(new_agent(cache, 10_000))) == [RunCall]
+
+
 @pytest.mark.parametrize(("tokens_per_s", "pauses"), [(20, False), (900, True)])
 def test_a_faster_server_keeps_a_wider_margin(tokens_per_s, pauses):
     cache = Cache(8192)

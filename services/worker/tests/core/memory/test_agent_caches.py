@@ -27,8 +27,7 @@ def test_two_models_whose_agents_take_turns_both_stay_loaded(for_caches, is_on_g
 
 
 @pytest.mark.parametrize(("ram", "rest_s"), [(200_000, 1), (200_000, 16), (10_000 + 44_000, 1)])
-def test_a_held_call_gets_the_next_one_a_cache_that_holds_it(ram, rest_s, monkeypatch):
-    monkeypatch.setattr("roost.worker.core.memory.choice._unwanted_ram_bytes", lambda *_: 0)
+def test_a_held_call_gets_the_next_one_a_cache_that_holds_it(ram, rest_s):
     world = MemoryWorld({"m": 10_000}, ram=ram)
     request = world.send("m", 3000, output=1000 * rest_s, has_tools=True)
     world.wait(2.5)
@@ -54,15 +53,13 @@ QWEN = 35_000
 RAM_32_GB, RAM_16_GB = 135_000, 68_000
 
 
-@pytest.mark.parametrize(("weights", "ram"), [(100, 2_000_000), (QWEN, RAM_32_GB), (4 * QWEN, 2 * RAM_32_GB)])
-def test_four_agents_need_no_restart_and_have_no_call_held_while_ram_is_free(weights, ram):
-    world = MemoryWorld({"m": weights}, ram=ram)
+def test_four_agents_need_no_restart_and_have_no_call_held_while_the_gpu_has_space():
+    world = MemoryWorld({"m": QWEN}, ram=RAM_32_GB, card=165_000)
     world.ask("m", PROMPT, has_tools=True)
     agents = [world.send("m", PROMPT, has_tools=True, lasts_s=6) for _ in range(4)]
     world.wait(7)
     assert [(each.result, each.is_held) for each in agents] == [("ok", False)] * 4
     assert len(world.loads) == 1
-    assert world.running("m").tokens < 5 * TURN
 
 
 def test_a_chat_takes_no_ram_for_agents():
@@ -71,26 +68,74 @@ def test_a_chat_takes_no_ram_for_agents():
     assert world.running("m").tokens <= LIMIT
 
 
-@pytest.mark.parametrize(("ram", "has_space"), [(160_000, False), (2 * RAM_32_GB, True)])
-def test_agents_that_have_not_come_get_only_the_ram_that_no_other_model_could_use(ram, has_space):
-    world = MemoryWorld({"m": QWEN, "a": QWEN, "b": QWEN}, ram=ram)
+def test_a_lone_agent_takes_little_more_ram_than_one_whole_context():
+    world = MemoryWorld({"m": QWEN}, ram=2 * RAM_32_GB)
+    world.ask("m", PROMPT, has_tools=True)
+    assert world.running("m").holding.size_bytes <= 1.2 * world.option("m", LIMIT).holding.size_bytes
+
+
+def test_a_busy_lone_agent_leaves_other_models_their_ram():
+    world = MemoryWorld({"m": QWEN, "a": QWEN, "b": QWEN}, ram=160_000)
     world.send("m", PROMPT, has_tools=True, lasts_s=600)  # so that it cannot shrink
     world.wait(5)
     assert [world.ask(name, 500).result for name in "abab"] == ["ok"] * 4
     assert [name for name, _ in world.loads] == ["m", "a", "b"]
-    assert (world.running("m").tokens >= 4 * TURN) is has_space
 
 
-@pytest.mark.parametrize("is_pinned", [False, True], ids=["shared RAM", "a pin"])
-def test_agents_that_have_not_come_get_little_ram_if_it_could_not_be_taken_back(is_pinned):
-    world = MemoryWorld({"m": QWEN}, ram=RAM_32_GB)
-    if is_pinned:
+THREE_AGENTS = CacheNeed(likely=3 * TURN, ample=5 * TURN)
+
+
+def further_agent(world, **fields):
+    """Return the job of an agent that has arrived during another's call."""
+    world.ask("m", PROMPT, has_tools=True)
+    world.send("m", PROMPT, has_tools=True, lasts_s=6)
+    return world.send("m", PROMPT, has_tools=True, lasts_s=600, **fields).job
+
+
+@pytest.mark.parametrize("set_up", ["alone", "more models than memory", "shared RAM", "a pin", "a chat came first"])
+def test_agents_that_overlap_get_the_free_ram(set_up):
+    others = dict.fromkeys("abcd", QWEN) if set_up == "more models than memory" else {}
+    world = MemoryWorld({"m": QWEN, **others}, ram=RAM_32_GB)
+    if set_up == "shared RAM":
+        world.core.cache.share_ram(RamPlace("ram", RAM_32_GB, 0, "w")).set_siblings([], world.now)
+    elif set_up == "a pin":
         world.core.commands.preload("m", world.now, is_pinned=True)
         world.wait(5)
-    else:
-        world.core.cache.share_ram(RamPlace("ram", RAM_32_GB, 0, "w")).set_siblings([], world.now)
+    elif set_up == "a chat came first":
+        world.ask("m", 100)
+    job = further_agent(world)
+    assert world.core.tool_calls.wait_limit_s(job, THREE_AGENTS, 0, world.now) > 6
+    assert world.core.tool_calls.request(job, THREE_AGENTS, 0, world.now)
+    world.wait(30)
+    assert world.running("m").tokens >= 4 * TURN
+
+
+@pytest.mark.parametrize(
+    ("ram", "step_s", "held_s", "fields", "limit_s"),
+    [
+        pytest.param(RAM_32_GB, 5, 0, {}, 10, id="two steps"),
+        pytest.param(RAM_32_GB, 300, 0, {}, 30, id="long steps"),
+        pytest.param(RAM_32_GB, 300, 1000, {}, 600, id="long steps whose calls were held"),
+        pytest.param(RAM_32_GB, 5, 0, {"timeout_s": 11}, 4, id="a deadline"),
+        pytest.param(RAM_32_GB, 5, 0, {"timeout_s": 6}, 0, id="a near deadline"),
+        pytest.param(RAM_32_GB, 5, 0, {"is_background": True}, 0, id="background work"),
+        pytest.param(QWEN + 60_000, 5, 1000, {}, 0, id="no memory"),
+    ],
+)
+def test_an_agent_waits_for_others_calls_only_while_a_restart_would_pay(monkeypatch, ram, step_s, held_s, fields, limit_s):
+    monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", step_s)
+    world = MemoryWorld({"m": QWEN}, ram=ram)
+    job = further_agent(world, **fields)
+    world.core.sizer.demand["m"].record_wait(0, held_s)
+    assert world.core.tool_calls.wait_limit_s(job, THREE_AGENTS, 0, world.now) == pytest.approx(limit_s)
+
+
+def test_no_restart_for_agents_waits_for_background_work_that_must_finish():
+    world = MemoryWorld({"m": QWEN}, ram=RAM_32_GB)
     world.ask("m", PROMPT, has_tools=True)
-    assert world.running("m").holding.size_bytes <= 1.2 * world.option("m", LIMIT).holding.size_bytes
+    world.send("m", 100, is_background=True, lasts_s=600).job.must_finish = True
+    job = world.send("m", PROMPT, has_tools=True).job
+    assert not world.core.tool_calls.request(job, THREE_AGENTS, 0, world.now)
 
 
 @pytest.mark.parametrize(

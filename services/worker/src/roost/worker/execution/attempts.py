@@ -217,8 +217,10 @@ class RequestAttempts:
             run.is_queued = True
         elif shortage.is_for_tool_calls and response is not None:
             response.may_evict = True
-            need = CacheNeed(likely=shortage.own_tokens, ample=shortage.wanted_tokens)
-            run.is_queued = self._core.tool_calls.request(job, need, shortage.lost_s, now)
+            if not shortage.delays_restart:
+                run.is_queued = self._core.tool_calls.request(job, run.fit.need_of_agents(shortage), shortage.lost_s, now)
+            if not (run.is_queued or job.has_output):  # it may have waited for others' calls
+                self._grant(run)
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
             run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, shortage.max_restart_s, now)

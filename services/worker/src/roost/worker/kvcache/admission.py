@@ -65,6 +65,11 @@ class CacheClaim(NamedTuple):
         return (cells - self.prompts * self.prompt_tokens) // self.sequences
 
     @property
+    def is_short(self) -> bool:
+        """Whether a restart may wait for its end."""
+        return 0 < self.max_tokens <= SHORT_TOKENS
+
+    @property
     def least_tokens(self) -> int:
         """The output for which there must be space before the call starts."""
         tokens = self.lost_tokens + (USUAL_TOKENS if self.generated_tokens else MIN_TOKENS)

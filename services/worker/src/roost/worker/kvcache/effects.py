@@ -28,6 +28,10 @@ class CacheRequest:
     expected_tokens: int | None = None
     may_evict: bool = True
 
+    @property
+    def priority(self) -> int:
+        return self.rank[0]
+
 
 class SavedFile(Protocol):
     """A saved conversation. It may still be being written."""

@@ -44,7 +44,6 @@ class MemoryView(NamedTuple):
     - `beside_rival`: for an encoder, what is free beside the larger model that needs the GPUs next. None if there is no such model.
     - `has_others`: other models are loaded, or wait to be.
     - `last_surpluses`: like `surpluses`, but with the space that their agents' next tool call needs.
-    - `can_give_back`: a model that is added later could make this one shrink. Not so if it is pinned, or other workers share the RAM.
     """
 
     free: FreeMemory
@@ -54,7 +53,6 @@ class MemoryView(NamedTuple):
     beside_rival: FreeMemory | None = None
     has_others: bool = False
     last_surpluses: Sequence[SurplusCache] = ()
-    can_give_back: bool = True
 
 
 class MemoryChoice(NamedTuple):
@@ -100,7 +98,7 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         if not claim.is_generous:
             return MemoryChoice(ample)
         generous = _generous(claim, memory, ample, largest_in)
-        spare_tokens = min(_tokens_with_spare(claim, memory, ample, largest_in), _most_unasked_tokens(claim, memory, sizes, generous))
+        spare_tokens = min(_tokens_with_spare(claim, memory, ample, largest_in), _most_unasked_tokens(claim, sizes, generous))
         option = sizes.largest(generous, spare_tokens, lambda each: memory.free.has_space_for(each.holding) and is_as_fast(each, generous))
         for_two = max(generous.tokens, ample.tokens + need.spare)
         return MemoryChoice(option._replace(spare_tokens=max(0, option.tokens - for_two)))
@@ -186,26 +184,14 @@ def _tokens_with_spare(
     return min(wanted_tokens, largest_in(free, low, wanted_tokens + low.tokens).tokens - low.tokens)
 
 
-def _most_unasked_tokens(claim: Claim, memory: MemoryView, sizes: CacheSizes, low: RunOption) -> int:
-    """Return the largest cache for requests that have not come.
+def _most_unasked_tokens(claim: Claim, sizes: CacheSizes, low: RunOption) -> int:
+    """Return the largest cache for requests that have not come. It takes little more RAM than llama.cpp would.
 
-    Once a tool call streams, no restart can make space for the next agent. So the cache takes the RAM that no other model could use.
-    Of other RAM it takes little more than llama.cpp would, since a busy or protected model cannot give it back.
+    Other programs and models could use that RAM, and a busy, protected or pinned model could not give it back.
     """
     one_context = sizes.covering(claim.options.context_tokens)
-    usual_bytes = _ram_bytes(one_context) + SPARE_RAM_SHARE * one_context.holding.size_bytes
-    allowed_bytes = max(usual_bytes, _unwanted_ram_bytes(memory, sizes, low))
+    allowed_bytes = _ram_bytes(one_context) + SPARE_RAM_SHARE * one_context.holding.size_bytes
     return sizes.largest(low, sizes.most, lambda option: _ram_bytes(option) <= allowed_bytes).tokens
-
-
-def _unwanted_ram_bytes(memory: MemoryView, sizes: CacheSizes, low: RunOption) -> int:
-    """Return the RAM that is left once every other model that fits beside `low` has a cache like it."""
-    if not memory.can_give_back:
-        return 0
-    left, companions = _beside_unloaded(memory, low)
-    cache_bytes = _ram_bytes(low) - _ram_bytes(sizes.covering(0))
-    others = companions + 1 if memory.has_others else companions
-    return min(left.host, left.total) - others * cache_bytes
 
 
 def _ram_bytes(option: RunOption) -> int:

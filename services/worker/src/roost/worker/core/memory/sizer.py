@@ -14,7 +14,6 @@ from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.models.builtin_models import unlisted_names
 from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import BACKGROUND
-from roost.worker.core.cache.ram_division import NOT_SHARED
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.cache.sleep import needs_of
 from roost.worker.core.cache.table import ResidencyTable
@@ -179,10 +178,7 @@ class ModelSizer:
         for card in self._table.sibling_cards(name, leaving):
             free.cards[card] = reclaimable.cards[card] = 0
         beside_rival = self._beside_rival(options, free)
-        own = (self._table.resident.get(name), self._table.waiting.get(name))
-        is_pinned = any(each is not None and each.is_pinned for each in own)
-        can_give_back = budget.share is NOT_SHARED and not is_pinned
-        return MemoryView(free, reclaimable, surpluses, unloaded, beside_rival, has_others, last_surpluses, can_give_back)
+        return MemoryView(free, reclaimable, surpluses, unloaded, beside_rival, has_others, last_surpluses)
 
     def _surpluses(self, models: list[Residency], now: float, *, keeps_tool_call: bool) -> list[SurplusCache]:
         surpluses = []

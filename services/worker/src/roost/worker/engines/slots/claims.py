@@ -86,6 +86,8 @@ def _bound(slots: ServerSlots, response: SegmentedResponse, prompt: Conversation
     request = response.request
     if count_media(request.fields):
         return None
+    if request.has_tools and slots.manager.fill():  # too high a bound would restart the server for the agents' tool calls
+        return None
     known_tokens, new_bytes, own_content = 0, request.size_bytes, None
     for content in slots.manager.free_contents():
         earlier = content.conversation
