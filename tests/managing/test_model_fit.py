@@ -10,8 +10,9 @@ import pytest
 from engine_subjects import needs_xllamacpp
 from foreground import eventually
 from managed_cluster import managed_cluster
+from scripted_gguf import QWEN_TEMPLATE
 from stand_in_gpus import MB, StandInGpus
-from tiny_gguf import write_tiny_gguf
+from tiny_gguf import CHAT_TEMPLATE, write_tiny_gguf
 
 from roost.client import RoostClient
 
@@ -88,6 +89,18 @@ def test_a_file_has_the_same_fit_on_the_hub_as_on_disk(cluster):
     assert not list(cluster.folder.glob("*/fetched-*/*.gguf"))
 
 
+@pytest.mark.parametrize(
+    ("name", "template", "settings", "lacks_tools"),
+    [("agentic", QWEN_TEMPLATE, {}, False), ("plain", CHAT_TEMPLATE, {}, True), ("exact", QWEN_TEMPLATE, {"exact": True}, True)],
+    ids=["tools", "no tools", "an engine without tools"],
+)
+def test_a_model_that_cannot_call_tools_is_known_before_its_download(cluster, name, template, settings, lacks_tools):
+    cluster.files[f"{name}/m.gguf"] = write_tiny_gguf(cluster.folder / "tools.gguf", chat_template=template).read_bytes()
+    add(cluster, name, source=f"hf:org/{name}/m.gguf", **settings)
+    assert fits(cluster, name, "cpu")["cpu"].lacks_tools is lacks_tools
+    assert ("tools" in cluster.roost("models", "show", name)) is lacks_tools
+
+
 @pytest.mark.parametrize(("name", "settings"), [("long", {}), ("long-preset", {"preset": "llama.cpp"})])
 def test_a_context_that_exceeds_a_workers_memory_is_refused_before_the_download(cluster, name, settings):
     cluster.files["long/m.gguf"] = write_tiny_gguf(cluster.folder / "long.gguf", trained=2**22).read_bytes()
@@ -145,6 +158,15 @@ def test_a_repository_that_cannot_be_converted_needs_a_preset(cluster):
     added = cluster.roost("models", "add", "qwen", "--cluster", "--source", "hf:org/qwen")
     assert ("Can serve it" in added, "Qwen3ForCausalLM" in added, "preset=vllm" in added) == (False, True, True)
     assert "gpu" in cluster.roost_json("models", "set", "qwen", "preset=vllm")["workers"]
+
+
+@pytest.mark.parametrize(
+    ("name", "config", "lacks_tools"), [("parsed", {"model_type": "gpt_oss"}, False), ("unparsed", {"model_type": "gpt2"}, True)]
+)
+def test_vllm_cannot_call_tools_without_a_parser_for_the_model(cluster, name, config, lacks_tools):
+    cluster.files.update({f"{name}/config.json": json.dumps(config).encode(), f"{name}/model.safetensors": 100 * MB})
+    add(cluster, name, source=f"hf:org/{name}", preset="vllm")
+    assert fits(cluster, name, "gpu")["gpu"].lacks_tools is lacks_tools
 
 
 @pytest.mark.parametrize(

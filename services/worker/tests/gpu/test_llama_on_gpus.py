@@ -55,6 +55,14 @@ async def test_four_gpus_hold_one_model_each_and_a_two_gpu_model_evicts_from_exa
     assert not gpus.failures()
 
 
+async def test_the_log_counts_the_layers_of_a_model_that_is_wholly_on_a_gpu(tmp_path, install_gpus):
+    install_gpus(SMALL_CARD, context_bytes=2 * MB)
+    with capture_logs() as logs:
+        async with gpu_worker(tmp_path, llama("a", tmp_path, 18)) as running:
+            await generate(running, "a")
+    assert [line["layers"] for line in logs if line["event"] == "model_on_gpus"] == [19]
+
+
 @pytest.mark.parametrize("cards", [1, 2])
 async def test_a_model_larger_than_all_gpus_fills_them_and_spills_to_the_host(tmp_path, install_gpus, cards):
     gpus = install_gpus(*[SMALL_CARD] * cards, context_bytes=2 * MB)

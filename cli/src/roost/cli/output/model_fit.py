@@ -25,7 +25,7 @@ def fit_lines(fits: Sequence[ModelFit], *, is_one_machine: bool = False) -> Iter
     workers: dict[tuple[str, ...], list[str]] = {}
     for fit in fits:
         if fit.devices:
-            lines = (_shape(fit), *_rows(fit), *_device(fit), *_lost_gpu(fit), *_lost_slots(fit), *_mtp_head(fit))
+            lines = (_shape(fit), *_rows(fit), *_device(fit), *_lost_gpu(fit), *_lost_slots(fit), *_abilities(fit))
             workers.setdefault(lines, []).append(fit.worker)
         elif fit.problem and not fit.refusal:
             workers.setdefault((f"its memory is unknown ({fit.problem})",), []).append(fit.worker)
@@ -66,7 +66,9 @@ def _lost_slots(fit: ModelFit) -> Iterator[str]:
         yield f"The worker's memory holds only {fit.slots} of its {fit.wanted_slots} slots. Raise --memory or ROOST_WORKER_MEMORY."
 
 
-def _mtp_head(fit: ModelFit) -> Iterator[str]:
+def _abilities(fit: ModelFit) -> Iterator[str]:
+    if fit.lacks_tools:
+        yield "It cannot call tools."
     if fit.has_mtp_head:
         yield "The file has a multi-token prediction head. It is used if options.speculative is draft-mtp."
 

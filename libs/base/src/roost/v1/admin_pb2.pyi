@@ -1240,6 +1240,7 @@ class ModelFit(_message.Message):
     DEVICE_FIELD_NUMBER: _builtins.int
     GPU_PROBLEM_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
+    LACKS_TOOLS_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
     """The worker's node_id. Empty in a WorkerAnswer."""
     context_tokens: _builtins.int
@@ -1274,6 +1275,8 @@ class ModelFit(_message.Message):
     """The driver's message, if the worker has lost a GPU that the model could use. Empty: none."""
     replicas: _builtins.int
     """The worker's ready replicas. The sizes are those of one. 0: none, or the worker is older."""
+    lacks_tools: _builtins.bool
+    """True: the model is known to be unable to call tools."""
     @_builtins.property
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceMemory]:
         """The GPUs first, and RAM last. Empty: see `problem`, or the model runs in a remote server."""
@@ -1299,10 +1302,11 @@ class ModelFit(_message.Message):
         device: _builtins.str = ...,
         gpu_problem: _builtins.str = ...,
         replicas: _builtins.int = ...,
+        lacks_tools: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "device", b"device", "devices", b"devices", "gpu_layers", b"gpu_layers", "gpu_problem", b"gpu_problem", "has_mtp_head", b"has_mtp_head", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "replicas", b"replicas", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "device", b"device", "devices", b"devices", "gpu_layers", b"gpu_layers", "gpu_problem", b"gpu_problem", "has_mtp_head", b"has_mtp_head", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "lacks_tools", b"lacks_tools", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "replicas", b"replicas", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

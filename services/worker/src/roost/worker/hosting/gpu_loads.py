@@ -108,6 +108,7 @@ class GpuLoads:
         self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], load: Callable[[ModelSpec], Awaitable[LoadedModel]]
     ) -> LoadedModel:
         self._set_started(spec)
+        file = self._recipes[spec.replica_name].facts.file
         first_line = output.count if (output := self._logs.get(spec.replica_name)) else 0
         usage = ModelGpuUsage(cards, (spec.footprint or NO_FILE_YET).gpu_sizes, partial(self._measured, spec))
         model = None
@@ -133,7 +134,8 @@ class GpuLoads:
             raise
         names = [self._monitor.reader.cards[gpu].name for gpu in cards]
         setup = spec.gpu_setup or GpuSetup()
-        split = {"layers": setup.layers, "expert_tensors_in_ram": len(setup.host_experts)} if setup.layers else {}
+        layers = setup.layers if file is None else min(setup.layers, file.header.get_int("block_count") + 1)  # with the output layer
+        split = {"layers": layers, "expert_tensors_in_ram": len(setup.host_experts)} if setup.layers else {}
         log.info("model_on_gpus", **log_fields(spec.replica_name), gpus=names, **split)
         return model
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 from roost.cluster.errors import ModelLoadFailed, RoostError, message_of
 from roost.cluster.gpu_status import ON_GPU
 from roost.cluster.memory.pools import Holding
-from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec, may_have_http_server
 from roost.cluster.models.sources import is_fetched, is_hub_repository
 from roost.service.gguf.header import BadGguf
 from roost.v1 import admin_pb2
@@ -199,6 +199,13 @@ def _lacks_file(recipe: ModelRecipe) -> bool:
     return _needs_gguf(recipe.entry) and (recipe.facts.file is None or recipe.facts.file.is_unquantized)
 
 
+def _lacks_tools(recipe: ModelRecipe) -> bool:
+    spec = recipe.spec
+    if has_family(recipe.entry) and recipe.facts.model is None:  # its tool parser has not been chosen
+        return False
+    return spec.to_catalogue_model().lacks_tools or not may_have_http_server(spec.engine)
+
+
 def _fill_in(message: admin_pb2.ModelFit, recipe: ModelRecipe, counted: Holding | None) -> None:
     spec = recipe.spec
     fit = fit_of(recipe, reads_tensors=True, counted=counted)
@@ -209,6 +216,7 @@ def _fill_in(message: admin_pb2.ModelFit, recipe: ModelRecipe, counted: Holding 
     message.slots, message.max_slots = spec.max_parallel, spec.max_parallel
     message.wanted_slots = recipe.entry.max_parallel
     message.cache_tokens = spec.cache_tokens
+    message.lacks_tools = _lacks_tools(recipe)
     if (size := spec.auto_size) is not None:
         message.context_tokens = min(size.cache_tokens, size.reachable_tokens)
         message.max_context_tokens = size.reachable_tokens
