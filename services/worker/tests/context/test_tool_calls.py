@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+from contextlib import aclosing
 from dataclasses import replace
 
 import psutil
@@ -26,7 +27,6 @@ from roost.worker.core.request_status import GenerationPhase
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of
 from roost.worker.engines.slots import claims, pool
 from roost.worker.engines.upstream.client import UpstreamClient
-from roost.worker.kvcache.tool_calls import ToolCallSpace
 from roost.worker.recipes import options
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 from roost.worker.requests.progress import RequestProgress
@@ -221,13 +221,15 @@ SHORT_START = [*TEXT[:3], *call_pieces(FILE)]
 
 
 @pytest.fixture
-def waiting(monkeypatch, space_for_one_agent):
-    """The agents that have begun to wait for others' calls. Their steps count as so long that no wait ends by its limit."""
-    found, begin_wait = [], ToolCallSpace.begin_wait
-    monkeypatch.setattr(ToolCallSpace, "begin_wait", lambda space, request: (found.append(request), begin_wait(space, request)))
+def patient(monkeypatch, small_start, space_for_one_agent):
+    """Agents' steps count as so long that no wait for a call ends by its limit."""
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
-    monkeypatch.setattr("roost.worker.core.memory.tool_calls.FIRST_WAIT_S", 1e6)
-    return found
+    monkeypatch.setattr("roost.worker.core.memory.tool_calls.FIRST_WAIT_S", 1e7)
+
+
+def waiting(running):
+    """Return the agents that wait in the queue for others' calls."""
+    return [job for job in running.runtime.core.slots.waits.agents if job.granted_at is None]
 
 
 async def endless_call(running, meter):
@@ -241,59 +243,59 @@ async def endless_call(running, meter):
 
 @needs_meter
 @pytest.mark.parametrize("memory", ["2GB", "shared:2GB"])
-async def test_agents_that_start_during_a_call_get_one_restart_after_it_and_keep_nobody_out(tmp_path, meter, small_start, waiting, memory):
+async def test_agents_that_start_during_a_call_get_one_restart_after_it_and_keep_nobody_out(tmp_path, meter, patient, memory):
     async with serving(tmp_path, SHORT_START, memory=memory, trained=8192) as running:
         with capture_logs() as logs:
-            agents = [await endless_call(running, meter), *(Chat(running, letter * 1000, **AGENT) for letter in "xy")]
-            await eventually(lambda: len(waiting) == 2)
+            agents = [await endless_call(running, meter), *(Chat(running, letter * 1000, **AGENT) for letter in "xyz")]
+            await eventually(lambda: len(waiting(running)) == 3)
             await Chat(running, max_tokens=1).task
             assert (agents[0].task.done(), running.runtime.core.loads) == (False, 1)
             meter.set_pace(0)
-            assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 3
+            assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 4
         assert running.runtime.core.loads == 2
     assert not [line for line in logs if line["event"] in ("tool_call_held", "response_paused")]
 
 
 @needs_meter
-async def test_an_agent_that_stops_waiting_for_a_call_causes_no_restart(tmp_path, meter, small_start, waiting):
+async def test_a_call_that_outlasts_a_wait_lets_the_agent_run_beside_it(tmp_path, meter, patient):
     async with serving(tmp_path, SHORT_START, trained=8192) as running:
-        first, second = await endless_call(running, meter), Chat(running, "x" * 1000, **AGENT)
-        await eventually(lambda: waiting)
-        second.task.cancel()
+        agents = [await endless_call(running, meter), Chat(running, "x" * 1000, **AGENT)]
+        await eventually(lambda: waiting(running))
+        waits, [job] = running.runtime.core.slots.waits, waiting(running)
+        waits.agents[job] = waits.agents[job]._replace(began_at=-1e7, until=0)
+        await eventually(lambda: TEXT[2].encode() in agents[1].body)
+        assert (agents[0].task.done(), running.runtime.core.loads) == (False, 1)
+        meter.set_pace(0)
+        assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 2
+
+
+@needs_meter
+async def test_a_response_that_has_failed_over_waits_for_no_call(tmp_path, meter, patient):
+    body = json.dumps({"messages": [{"role": "user", "content": "x" * 1000}], "stream": True, **AGENT}).encode()
+    http = HttpRequest("/v1/chat/completions", body, is_stream=True, can_continue=True)
+    resumed = GenerationRequest(model="m", http=http, generated=Generated(tokens=1, text=TEXT[0]))
+    async with serving(tmp_path, SHORT_START, trained=8192) as running:
+        first = await endless_call(running, meter)
+        async with aclosing(running.runtime.generate(resumed)) as events:
+            async for event in events:
+                if isinstance(event, HttpChunk) and TEXT[2].encode() in event.body:
+                    break
+        assert not first.task.done()
         meter.set_pace(0)
         await first.task
-        await Chat(running, "y" * 1000, **AGENT).task
-        assert running.runtime.core.loads == 1
 
 
 @needs_meter
-async def test_a_call_that_outlasts_a_wait_is_not_waited_for_again_and_the_cache_grows_later(
-    tmp_path, meter, small_start, waiting, monkeypatch
-):
-    monkeypatch.setattr("roost.worker.core.memory.tool_calls.FIRST_WAIT_S", 0.1)
-    monkeypatch.setattr("roost.worker.core.memory.resizer.MIN_WAITED_S", 0.0)
-    async with serving(tmp_path, SHORT_START, trained=8192) as running:
-        agents = [await endless_call(running, meter)]
-        for letter in "xy":
-            agents.append(Chat(running, letter * 1000, **AGENT))
-            await eventually(lambda: TEXT[2].encode() in agents[-1].body)
-        assert (len(waiting), running.runtime.core.loads) == (1, 1)
-        meter.set_pace(0)
-        assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 3
-        running.runtime.core.times.set_load_s("m", 0.01)
-        await eventually(lambda: running.runtime.core.loads > 1)
-
-
-@needs_meter
-async def test_an_agent_that_waits_for_a_call_ends_if_the_server_crashes(tmp_path, meter, small_start, waiting):
+async def test_an_agent_that_waits_for_a_call_is_not_left_behind_by_a_crash(tmp_path, meter, patient):
     async with serving(tmp_path, SHORT_START, trained=8192) as running:
         first, second = await endless_call(running, meter), Chat(running, "x" * 1000, **AGENT)
-        await eventually(lambda: waiting)
-        psutil.Process(running.runtime.host.model(next(iter(running.runtime.core._dispatcher.holders.values()))).pid).kill()
+        await eventually(lambda: waiting(running))
+        psutil.Process(running.runtime.host.model(waiting(running)[0]).pid).kill()
         meter.set_pace(0)
-        results = await asyncio.gather(first.task, second.task, return_exceptions=True)
-        assert all(not isinstance(each, Exception) or isinstance(each, EngineFailed) for each in results)
-        assert (await Chat(running, **AGENT).answer())[2] == [{"text": "".join(FILE)}]
+        with pytest.raises(EngineFailed):
+            await first.task
+        assert (await second.answer())[2] == [{"text": "".join(FILE)}]
+        assert not running.runtime.core.slots.waits.agents
 
 
 async def test_tools_that_the_template_ignores_get_no_cache(tmp_path, small_start):

@@ -158,43 +158,25 @@ def streaming_call(cache, tokens=15_000):
     return request
 
 
-def new_agent(cache, tokens=15_000, priority=0):
+def new_agent(cache, tokens=15_000):
     request = cache.request(tokens, offers_tools=True)
     request.may_evict = False
-    request.rank = priority, request.rank[1]
     return request
 
 
-def test_an_agent_that_arrives_during_a_call_may_wait_for_its_end_and_counts_as_present_meanwhile():
+def test_a_restart_for_an_agent_must_wait_for_the_calls_that_stream():
     cache = Cache(50_000, 32_768)
-    tool_calls = cache.manager.tool_calls
-    first, second, third = streaming_call(cache), streaming_call(cache), new_agent(cache)
-    [grow] = cache.manager.arrive(third)
-    assert (grow.shortage.is_for_tool_calls, grow.shortage.delays_restart) == (True, True)
-    tool_calls.begin_wait(third)
-    cache.manager.release(first, CallOutcome(Ending.COMPLETE))
-    assert tool_calls.is_worth_waiting(third)
-    assert tool_calls.shortage(new_agent(cache)).delays_restart
-    cache.manager.release(second, CallOutcome(Ending.COMPLETE))
-    assert not tool_calls.is_worth_waiting(third)
-    assert tool_calls.end_wait(third, grow.shortage) == grow.shortage._replace(delays_restart=False)
-    assert tool_calls.shortage(new_agent(cache, 30_000)) is None
+    calls = streaming_call(cache), streaming_call(cache)
+    [grow] = cache.manager.arrive(new_agent(cache))
+    assert (grow.shortage.is_for_tool_calls, grow.shortage.delayed_by) == (True, {each.number for each in calls})
 
 
-def test_nobody_waits_twice_for_one_call_but_for_the_next():
-    cache = Cache(40_000, 32_768)
-    long = streaming_call(cache)
-    cache.manager.tool_calls.give_up()
-    assert cache.manager.tool_calls.shortage(new_agent(cache)) is None
-    cache.manager.release(long, CallOutcome(Ending.COMPLETE))
-    streaming_call(cache, 100)
-    assert cache.manager.tool_calls.shortage(new_agent(cache, 30_000)).delays_restart
-
-
-def test_an_urgent_agent_waits_for_no_less_urgent_call():
-    cache = Cache(40_000, 32_768)
-    streaming_call(cache)
-    assert kinds(cache.manager.arrive(new_agent(cache, priority=5))) == [RunCall]
+@pytest.mark.parametrize(("awaited_tokens", "verdict"), [(50_000, RunCall), (70_000, Grow)])
+def test_an_agent_does_not_pass_those_that_wait_for_a_larger_cache(awaited_tokens, verdict):
+    cache = Cache(50_000, 32_768)
+    agent = new_agent(cache)
+    agent.awaited_tokens = awaited_tokens
+    assert kinds(cache.manager.arrive(agent)) == [verdict]
 
 
 def test_no_restart_for_agents_loses_a_held_call():
@@ -202,23 +184,23 @@ def test_no_restart_for_agents_loses_a_held_call():
     first, held = streaming_call(cache), cache.start(15_000, offers_tools=True)
     assert not cache.manager.promise_tool_call(held)
     cache.manager.release(first, CallOutcome(Ending.COMPLETE))
-    assert cache.manager.tool_calls.shortage(new_agent(cache)).delays_restart
+    assert cache.manager.arrive(new_agent(cache))[0].shortage.delayed_by == {held.number}
 
 
 @pytest.mark.parametrize(
-    ("max_tokens", "recovery", "is_background", "restarts"),
-    [(200, Recovery.CONTINUE, False, True), (4000, Recovery.NONE, True, True), (4000, Recovery.NONE, False, False)],
+    ("max_tokens", "recovery", "is_background", "delayed_by"),
+    [(200, Recovery.CONTINUE, False, {2}), (4000, Recovery.NONE, True, set()), (4000, Recovery.NONE, False, None)],
     ids=["a short response", "background work", "a long stream that cannot pause"],
 )
 def test_other_requests_that_cannot_pause_prevent_a_restart_for_agents_only_if_they_may_take_long(
-    max_tokens, recovery, is_background, restarts
+    max_tokens, recovery, is_background, delayed_by
 ):
     cache = Cache(40_000, 32_768)
     cache.start(15_000, offers_tools=True)
     other = cache.start(100, max_tokens, recovery=recovery)
     other.use = other.use._replace(is_background=is_background)
-    shortage = cache.manager.tool_calls.shortage(new_agent(cache))
-    assert (shortage and shortage.delays_restart) is (False if restarts else None)
+    [effect] = cache.manager.arrive(new_agent(cache))
+    assert (effect.shortage.delayed_by if type(effect) is Grow else None) == delayed_by
 
 
 def test_an_upper_bound_on_a_running_agents_prompt_causes_no_restart():

@@ -41,6 +41,8 @@ class Request:
     lasts_s: float = 0.0  # of each segment, whatever its tokens
     timeout_s: float = 0.0
     is_held: bool = False  # it has run without the space for its tool call
+    has_asked: bool = False  # for that space
+    started_at: float | None = None
 
 
 class MemoryWorld:
@@ -136,6 +138,7 @@ class MemoryWorld:
 
     def _review(self):
         self.core.resizer.review(self.now, {each.name: level for each, level in self.pressure.items() if each.stage is Stage.READY})
+        self.core.tool_calls.review(self.now)
         self._at(1.0, self._review)
 
     def perform(self):
@@ -180,20 +183,31 @@ class MemoryWorld:
             else:
                 self.end(request, "cut")
             return
-        if request.has_tools:
-            self._check_call_space(request, capacity)
+        if request.has_tools and self._asks_for_call_space(request, capacity):
+            return
         reserved = sum(other.cells for other in self.requests.values() if other.model == request.model)
         if reserved + tokens + segment > capacity:
             resizer.wait_for_cache(job, tokens + segment, reserved + tokens + segment, self.now)
             return
         request.cells = tokens + segment
+        request.started_at = request.started_at or self.now
+        self.core.tool_calls.end_wait(job, self.now)
         resizer.admitted(job, self.now)
         self._at(request.lasts_s or segment / TOKENS_PER_S, lambda: self._end_segment(request, segment))
 
-    def _check_call_space(self, request, capacity):
-        agents = [request, *(other for other in self.requests.values() if other.model == request.model and other.has_tools and other.cells)]
-        cells = sum(min(LIMIT, each.prompt + CALL_TOKENS) for each in agents)
-        request.is_held = len(agents) > 1 and cells > capacity
+    def _asks_for_call_space(self, request, capacity):
+        """Return whether an agent is back in the queue. Every running agent counts as streaming its call."""
+        job, tool_calls = request.job, self.core.tool_calls
+        others = [other for other in self.requests.values() if other.model == request.model and other.has_tools and other.cells]
+        cells = sum(min(LIMIT, each.prompt + CALL_TOKENS) for each in (request, *others))
+        request.is_held = bool(others) and cells > capacity
+        if request.has_asked or not (request.is_held or self.core.slots.waits.need_of_agents(job).likely > capacity):
+            return False
+        need = CacheNeed(likely=cells, ample=cells * 5 // 3)
+        if others and tool_calls.wait(job, need, 0, {other.job.number for other in others}, self.now):
+            return True
+        request.has_asked = True
+        return not others and tool_calls.request(job, need, 0, self.now)
 
     def _end_segment(self, request, segment):
         if request.result:

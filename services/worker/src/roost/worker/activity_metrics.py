@@ -97,7 +97,8 @@ def _waiting(core: WorkerCore, servers: Mapping[str, ServerLoad]) -> Iterator[Qu
 def _place_of(core: WorkerCore, job: Job) -> WaitPlace:
     if job.lease.residency.stage is not Stage.READY:
         return WaitPlace.LOAD
-    return WaitPlace.KV_CACHE if job in core.slots.waits.waiting else WaitPlace.SLOT
+    waits = core.slots.waits
+    return WaitPlace.KV_CACHE if job in waits.waiting or job in waits.agents else WaitPlace.SLOT
 
 
 def _newest_running(jobs: Sequence[Job], model: str, count: int) -> list[Job]:

@@ -82,18 +82,19 @@ def test_a_busy_lone_agent_leaves_other_models_their_ram():
     assert [name for name, _ in world.loads] == ["m", "a", "b"]
 
 
-THREE_AGENTS = CacheNeed(likely=3 * TURN, ample=5 * TURN)
+def calling(world, count=1, lasts_s=6, **fields):
+    return [world.send("m", PROMPT, has_tools=True, lasts_s=lasts_s, **fields) for _ in range(count)]
 
 
-def further_agent(world, **fields):
-    """Return the job of an agent that has arrived during another's call."""
+def warm_world(ram=RAM_32_GB, others=""):
+    """Return a world whose model has been loaded for one agent, and so has space for fewer than 3."""
+    world = MemoryWorld({"m": QWEN, **dict.fromkeys(others, QWEN)}, ram=ram)
     world.ask("m", PROMPT, has_tools=True)
-    world.send("m", PROMPT, has_tools=True, lasts_s=6)
-    return world.send("m", PROMPT, has_tools=True, lasts_s=600, **fields).job
+    return world
 
 
 @pytest.mark.parametrize("set_up", ["alone", "more models than memory", "shared RAM", "a pin", "a chat came first"])
-def test_agents_that_overlap_get_the_free_ram(set_up):
+def test_agents_that_always_overlap_get_the_free_ram_and_have_no_call_held(set_up):
     others = dict.fromkeys("abcd", QWEN) if set_up == "more models than memory" else {}
     world = MemoryWorld({"m": QWEN, **others}, ram=RAM_32_GB)
     if set_up == "shared RAM":
@@ -103,31 +104,91 @@ def test_agents_that_overlap_get_the_free_ram(set_up):
         world.wait(5)
     elif set_up == "a chat came first":
         world.ask("m", 100)
-    job = further_agent(world)
-    assert world.core.tool_calls.wait_limit_s(job, THREE_AGENTS, 0, world.now) > 6
-    assert world.core.tool_calls.request(job, THREE_AGENTS, 0, world.now)
+    world.ask("m", PROMPT, has_tools=True)
+    loads, steps, latest = len(world.loads), [], {}
+    for tick in range(120):
+        for agent in range(min(4, 1 + tick // 3)):
+            if agent not in latest or latest[agent].result:
+                [latest[agent]] = calling(world)
+                steps.append(latest[agent])
+        world.wait(0.5)
+    assert len(steps) > 25
+    assert not [each for each in steps if each.is_held or each.result not in ("ok", "")]
+    assert len(world.loads) - loads <= 2
+
+
+def test_agents_that_wait_for_a_call_take_no_slot_and_no_service_time():
+    world = warm_world(2 * RAM_32_GB, others="a")
+    world.ask("a", 100)
+    agents = calling(world, 4)
+    assert world.core.slots.waits.agents
+    chats = [world.send(name, 100) for name in "ma"]
+    assert [chat.started_at for chat in chats] == [world.now] * 2
     world.wait(30)
-    assert world.running("m").tokens >= 4 * TURN
+    assert [(each.result, each.is_held) for each in agents] == [("ok", False)] * 4
+    assert world.core.expected.service_s("m") <= 6
+
+
+def further_agent(world, age_s=0, **fields):
+    """Return an agent that finds too little space beside calls that are `age_s` old, and go on for long."""
+    calling(world, world.running("m").tokens // TURN, lasts_s=6000)
+    world.wait(age_s)
+    return calling(world, lasts_s=6000, **fields)[0]
 
 
 @pytest.mark.parametrize(
-    ("ram", "step_s", "held_s", "fields", "limit_s"),
+    ("ram", "step_s", "age_s", "held_s", "fields", "wait_s"),
     [
-        pytest.param(RAM_32_GB, 5, 0, {}, 10, id="two steps"),
-        pytest.param(RAM_32_GB, 300, 0, {}, 30, id="long steps"),
-        pytest.param(RAM_32_GB, 300, 1000, {}, 600, id="long steps whose calls were held"),
-        pytest.param(RAM_32_GB, 5, 0, {"timeout_s": 11}, 4, id="a deadline"),
-        pytest.param(RAM_32_GB, 5, 0, {"timeout_s": 6}, 0, id="a near deadline"),
-        pytest.param(RAM_32_GB, 5, 0, {"is_background": True}, 0, id="background work"),
-        pytest.param(QWEN + 60_000, 5, 1000, {}, 0, id="no memory"),
+        pytest.param(RAM_32_GB, 5, 0, 0, {}, 10, id="two steps"),
+        pytest.param(RAM_32_GB, 5, 6, 0, {}, 4, id="an older call"),
+        pytest.param(RAM_32_GB, 5, 11, 0, {}, 0, id="a long call"),
+        pytest.param(RAM_32_GB, 300, 0, 0, {}, 0, id="slow steps that have only begun"),
+        pytest.param(RAM_32_GB, 300, 280, 0, {}, 30, id="slow steps that should end soon"),
+        pytest.param(RAM_32_GB, 300, 0, 1000, {}, 600, id="slow steps whose calls were held"),
+        pytest.param(RAM_32_GB, 5, 0, 0, {"timeout_s": 60}, 0, id="a deadline"),
+        pytest.param(RAM_32_GB, 5, 0, 0, {"priority": 5}, 0, id="an urgent agent"),
+        pytest.param(QWEN + 45_000, 5, 0, 0, {}, 0, id="no memory"),
     ],
 )
-def test_an_agent_waits_for_others_calls_only_while_a_restart_would_pay(monkeypatch, ram, step_s, held_s, fields, limit_s):
+def test_an_agent_waits_for_others_calls_only_while_a_restart_would_pay(monkeypatch, ram, step_s, age_s, held_s, fields, wait_s):
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", step_s)
-    world = MemoryWorld({"m": QWEN}, ram=ram)
-    job = further_agent(world, **fields)
+    world = warm_world(ram)
     world.core.sizer.demand["m"].record_wait(0, held_s)
-    assert world.core.tool_calls.wait_limit_s(job, THREE_AGENTS, 0, world.now) == pytest.approx(limit_s)
+    agent = further_agent(world, age_s, **fields)
+    world.wait(1000)
+    assert agent.started_at - agent.job.accepted_at == pytest.approx(wait_s, abs=1)
+    assert not world.core.slots.waits.agents
+
+
+def test_after_a_wait_in_vain_the_idle_model_grows():
+    world = warm_world()
+    tokens = world.running("m").tokens
+    further_agent(world)
+    world.wait(12)
+    for request in list(world.requests.values()):
+        world.end(request, "cancelled")
+    world.wait(20)
+    assert world.running("m").tokens >= (tokens // TURN + 1) * TURN
+
+
+@pytest.mark.parametrize("ends_at_once", [False, True])
+def test_a_draining_worker_neither_waits_nor_restarts_for_agents(ends_at_once):
+    world = warm_world()
+    agent = further_agent(world)
+    world.core.drain(resume=False)
+    for request in [each for each in world.requests.values() if each is not agent and ends_at_once]:
+        world.end(request, "ok")
+    world.wait(1)
+    assert (agent.started_at is not None, len(world.loads)) == (True, 1)
+
+
+def test_an_agent_that_stops_waiting_causes_no_restart():
+    world = warm_world()
+    further_agent(world)
+    for request in reversed(list(world.requests.values())):
+        world.end(request, "cancelled")
+    world.ask("m", PROMPT, has_tools=True)
+    assert len(world.loads) == 1
 
 
 def test_no_restart_for_agents_waits_for_background_work_that_must_finish():
@@ -135,7 +196,7 @@ def test_no_restart_for_agents_waits_for_background_work_that_must_finish():
     world.ask("m", PROMPT, has_tools=True)
     world.send("m", 100, is_background=True, lasts_s=600).job.must_finish = True
     job = world.send("m", PROMPT, has_tools=True).job
-    assert not world.core.tool_calls.request(job, THREE_AGENTS, 0, world.now)
+    assert not world.core.tool_calls.request(job, CacheNeed(likely=3 * TURN), 0, world.now)
 
 
 @pytest.mark.parametrize(

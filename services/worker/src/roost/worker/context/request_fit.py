@@ -89,10 +89,6 @@ class RequestFit:
         least = least.merged(CacheNeed(ample=shortage.wanted_tokens))
         return [least.merged(CacheNeed(likely=shortage.wanted_tokens)), least]
 
-    def need_of_agents(self, shortage: Shortage) -> CacheNeed:
-        """Return the need of a request that could run now, but whose tool call would not fit beside those of others."""
-        return CacheNeed(likely=shortage.own_tokens, ample=shortage.wanted_tokens)
-
     def need_after_rejection(self, loaded: ModelSpec, message: str) -> CacheNeed | None:
         """Return the need of a request that the server has rejected with `message`, or None if no larger cache would help."""
         if loaded.cache_tokens and is_cache_full(message):  # by the inputs of one request, which nobody had counted

@@ -16,6 +16,7 @@ from roost.worker.core.concurrency import concurrency_of
 from roost.worker.core.effects import Grant, Preempt, Ready, Reject
 from roost.worker.core.jobs import Holder, Job, Preload
 from roost.worker.core.memory.options import CacheNeed
+from roost.worker.core.memory.waits import AgentWait
 from roost.worker.core.outbox import CoreOutbox
 from roost.worker.core.replicas import least_busy
 from roost.worker.core.slots import Slots
@@ -196,11 +197,20 @@ class JobDispatcher:
             run_s = now - job.granted_at if is_ok and job.granted_at is not None else None
             self.tasks.end(job.model, job.conversation, now, run_s=run_s, calls_tool=job.calls_tool, tokens=job.tokens)
 
-    def requeue(self, job: Job, now: float, *, lacks_cache: bool = False, needs_restart: bool = False, is_parked: bool = False) -> None:
+    def requeue(  # noqa: PLR0913
+        self,
+        job: Job,
+        now: float,
+        *,
+        lacks_cache: bool = False,
+        needs_restart: bool = False,
+        is_parked: bool = False,
+        agent_wait: AgentWait | None = None,
+    ) -> None:
         """Put a running job back in the queue, at its old place. Raises EngineFailed if its model has crashed, or Preempted.
 
         With `lacks_cache`, it waits until another job has freed some KV cache; see `CacheWaits.wait` for `needs_restart`.
-        With `is_parked`, it waits until its model may restart.
+        With `is_parked`, it waits until its model may restart. With `agent_wait`, it waits for other jobs' end.
         """
         _check_running(job)
         slots = self.slots
@@ -214,6 +224,8 @@ class JobDispatcher:
             slots.waits.freed(job)
         if is_parked:
             slots.waits.parked[job] = None
+        if agent_wait is not None:
+            slots.waits.agents[job] = agent_wait
         self.advance(now)
 
     def restart_for(self, job: Job, now: float, cause: Cause, *, is_for_cache: bool = False) -> None:

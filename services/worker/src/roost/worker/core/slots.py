@@ -187,7 +187,7 @@ class Slots:
 
     def _can_run(self, job: Job) -> bool:
         waits = self.waits
-        if (waits.waiting or waits.parked) and not waits.may_start(job):
+        if (waits.waiting or waits.parked or waits.agents) and not waits.may_start(job):
             return False
         return self.has_slot_for(job.lease.residency)
 

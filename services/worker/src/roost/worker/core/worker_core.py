@@ -151,7 +151,7 @@ class WorkerCore:
             catalogue, self.cache, self.slots, self._deadlines, self._outbox, self.tasks, has_fixed_slots=capacity.slots > 0
         )
         self.resizer = ModelResizer(self.cache, self.sizer, self._dispatcher, self.slots.waits, self.expected.load_s)
-        self.tool_calls = ToolCallGrowth(self.sizer, self.resizer, self.slots, self.expected)
+        self.tool_calls = ToolCallGrowth(self.sizer, self.resizer, self._dispatcher, self.expected)
         self.growth = CacheGrowth(catalogue, self.sizer, self.resizer, self._dispatcher, self.expected.load_s)
         self.spare_process = SpareProcessPolicy(catalogue, self.cache)
         self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.resizer, self.times, self.failures, self._cache_lost)

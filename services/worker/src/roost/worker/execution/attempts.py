@@ -37,13 +37,14 @@ from roost.worker.engines.interface import (
     Stalled,
 )
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.execution.cache_user import JobCacheUser
 from roost.worker.execution.kv_transfer import PendingKvCache
 from roost.worker.execution.preparation import ModelPreparation
 from roost.worker.execution.stream_recorder import StreamRecorder
 from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
-from roost.worker.kvcache.admission import AFTER_RESTART
+from roost.worker.kvcache.admission import AFTER_RESTART, Shortage
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.progress import RequestProgress
@@ -216,11 +217,7 @@ class RequestAttempts:
             )
             run.is_queued = True
         elif shortage.is_for_tool_calls and response is not None:
-            response.may_evict = True
-            if not shortage.delays_restart:
-                run.is_queued = self._core.tool_calls.request(job, run.fit.need_of_agents(shortage), shortage.lost_s, now)
-            if not (run.is_queued or job.has_output):  # it may have waited for others' calls
-                self._grant(run)
+            self._grow_for_agents(run, shortage, response)
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
             run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, shortage.max_restart_s, now)
@@ -228,6 +225,16 @@ class RequestAttempts:
             grow = self._resizer.wait_to_grow if shortage.delays_restart else self._resizer.grow
             run.is_queued = any(grow(job, need, now) for need in run.fit.needs_for(shortage, response.generated_tokens))
             response.may_grow = run.is_queued
+
+    def _grow_for_agents(self, run: AdmittedRequest, shortage: Shortage, response: SegmentedResponse) -> None:
+        """Get overlapping agents a larger cache if that pays: now, or after the requests that delay a restart."""
+        job, tool_calls, now = run.job, self._core.tool_calls, self._clock()
+        need = CacheNeed(likely=shortage.own_tokens, ample=shortage.wanted_tokens)
+        if not shortage.delayed_by:
+            run.is_queued = tool_calls.request(job, need, shortage.lost_s, now)
+        elif not (response.has_begun or response.is_failover):  # its client would see the stream stall
+            run.is_queued = tool_calls.wait(job, need, shortage.lost_s, shortage.delayed_by, now)
+        response.may_evict = not (run.is_queued and shortage.delayed_by)  # after a wait, it asks again
 
     def _after_cut(self, run: AdmittedRequest, loaded: ModelSpec, fingerprint: str) -> None:
         """Handle a response that has ended at its length on an engine that does not pause. If it can, it goes on as after a failover."""

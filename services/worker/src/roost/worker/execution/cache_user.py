@@ -50,11 +50,11 @@ class JobCacheUser(CacheUser):
         now = self._clock()
         return any(self._resizer.can_grow(self._job, need, now) for need in self._fit.needs_for(shortage, output_tokens))
 
-    def wait_limit_s(self, shortage: Shortage) -> float:
-        need = self._fit.need_of_agents(shortage)
-        return self._driver.core.tool_calls.wait_limit_s(self._job, need, shortage.lost_s, self._clock())
+    def awaited_tokens(self) -> int:
+        return self._driver.core.slots.waits.need_of_agents(self._job).likely
 
     def record_admitted(self) -> None:
+        self._driver.core.tool_calls.end_wait(self._job, self._clock())
         if self._resizer.admitted(self._job, self._clock()):
             self._driver.dispatch()
 

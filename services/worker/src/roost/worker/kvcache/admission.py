@@ -103,7 +103,7 @@ class Shortage(NamedTuple):
     restart of that many seconds. If `all_tokens` is 0, the request could run now, and `own_tokens` would hold all conversations.
 
     `is_for_tool_calls`: the request could run now, and `own_tokens` would let several call a tool at once. A restart costs
-    the other conversations `lost_s` of prefill.
+    the other conversations `lost_s` of prefill, and must wait for the requests whose numbers are in `delayed_by`.
 
     `delays_restart`: a running request cannot pause, so a restart would have to wait for its end.
     """
@@ -115,6 +115,7 @@ class Shortage(NamedTuple):
     delays_restart: bool = False
     is_for_tool_calls: bool = False
     lost_s: float = 0.0
+    delayed_by: frozenset[int] = frozenset()
 
 
 AFTER_RESTART: Final = Shortage(0)

@@ -56,7 +56,7 @@ from roost.worker.kvcache.slots import (
     recounted,
 )
 from roost.worker.kvcache.table import SlotTable
-from roost.worker.kvcache.tool_calls import ToolCallSpace
+from roost.worker.kvcache.tool_calls import shortage_for_tool_calls
 
 # A margin covers the tokens that the server generates until the worker has seen them, and a pause has reached it.
 MARGIN_S: Final = 1.0
@@ -79,7 +79,6 @@ class KvCacheManager:
     def __init__(self, layout: SlotLayout, files: SavedFiles) -> None:
         self._layout = layout
         self._table = SlotTable(layout, files)
-        self.tool_calls = ToolCallSpace(self._table)
         self._margin_tokens = MIN_MARGIN_TOKENS
         self._usual_output_tokens = 0.0
         self._unpinned_count = 0
@@ -94,7 +93,7 @@ class KvCacheManager:
         allowance = plan_call(request.claim, self._layout)
         if isinstance(allowance, Shortage):
             return [Grow(request, allowance._replace(delays_restart=self.delays_restart()))]
-        if not request.may_evict and (shortage := self.tool_calls.shortage(request)) is not None:
+        if not request.may_evict and (shortage := shortage_for_tool_calls(table, request)) is not None:
             return [Grow(request, shortage)]
         allocation = allocation_for(table, request, allowance, self._margin_tokens)
         placement = rules.choose(table, request.prompt) if request.is_pinned and table.free() else None

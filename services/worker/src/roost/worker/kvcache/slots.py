@@ -99,7 +99,6 @@ class CacheAllocation:
     output_tokens: int = 0
     has_begun: bool = False
     holds_tool_call: bool = False
-    has_outlasted_wait: bool = False  # an agent has waited in vain for its end
 
     @property
     def firm_cells(self) -> int:

@@ -1,23 +1,28 @@
 """Restart a model for agents that overlap, if its KV cache was not planned for them. Times are monotonic seconds.
 
-That is worth it if it costs less than holding their tool calls back would. The cost includes any wait for the calls under way.
+That is worth it if it costs less than holding their tool calls back would. A restart that waited for the calls under way would keep all
+other requests out. So only the agent waits, in the queue and without a slot, and asks for the restart once they have ended.
 """
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
 from roost.worker.core.cache.residency import Cause
+from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.jobs import Job
 from roost.worker.core.memory.options import CacheNeed
 from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.memory.sizer import ModelSizer
-from roost.worker.core.slots import Slots
+from roost.worker.core.memory.waits import AgentWait
 from roost.worker.core.time_estimates import TimeEstimates
 
 HELD_STEPS: Final = 4  # of a task, each of which would wait for another agent's response
-WAIT_STEPS: Final = 2  # an agent that has only just begun its step needs a whole one, and some steps are longer than usual
-FIRST_WAIT_S: Final = 30.0  # the longest wait, until calls have been held for longer than this
+LONG_STEPS: Final = 2  # a request that has run for this many usual steps may go on for minutes, so nobody waits for it
+# A request rarely waits for more than one step. But the agents may also never overlap again. So on a slow machine, a wait is limited to
+# what clients take for a normal first token, until the small cache has cost more than that.
+FIRST_WAIT_S: Final = 30.0
 
 
 class ToolCallGrowth:
@@ -27,39 +32,89 @@ class ToolCallGrowth:
     `lost_s` is the prefill that the model's conversations would lose in a restart.
     """
 
-    def __init__(self, sizer: ModelSizer, resizer: ModelResizer, slots: Slots, expected: TimeEstimates) -> None:
+    def __init__(self, sizer: ModelSizer, resizer: ModelResizer, dispatcher: JobDispatcher, expected: TimeEstimates) -> None:
         self._sizer = sizer
         self._resizer = resizer
-        self._slots = slots
+        self._dispatcher = dispatcher
+        self._waits = dispatcher.slots.waits
         self._expected = expected
 
     def request(self, job: Job, need: CacheNeed, lost_s: float, now: float) -> bool:
         """Get an agent's job a larger cache, and return whether the job is back in the queue."""
         running = job.lease.residency.option
+        if running is None or not _is_agent(job):
+            return False
+        need = self._record_demand(job, need, now)
         larger = self._larger(job, need, now)
-        if running is None or larger is None or self._slack_s(job, lost_s, now) < 0:
+        if larger is None or self._slack_s(job, lost_s, now) < 0:
+            self.end_wait(job, now)
             return False
         why = f"overlapping agents reserve space for their tool calls, and its KV cache had only {running.tokens} tokens"
         return self._resizer.grow(job, larger, now, Cause("restarted", why))
 
-    def wait_limit_s(self, job: Job, need: CacheNeed, lost_s: float, now: float) -> float:
-        """Return how long a job may wait for others' calls to end, such that `request` would then succeed and pay. 0: not at all."""
-        if self._larger(job, need, now) is None:
-            return 0.0
-        usual_s = WAIT_STEPS * self._expected.step_s(job.replica)
+    def wait(self, job: Job, need: CacheNeed, lost_s: float, numbers: Container[int], now: float) -> bool:
+        """Put an agent's job back in the queue until the jobs with these `numbers` have ended, if a restart would pay then.
+
+        Return whether it waits.
+        """
+        if not _is_agent(job):
+            return False
+        need = self._record_demand(job, need, now)
+        awaited = self._waits.running_among(numbers)
+        earlier = self._waits.agents.get(job)
+        began_at = now if earlier is None else earlier.began_at
+        until = self._wait_until(job, awaited, began_at, self._slack_s(job, lost_s, now))
+        if until <= now or self._larger(job, need, now) is None:
+            self.end_wait(job, now)
+            return False
+        self._dispatcher.requeue(job, now, agent_wait=AgentWait(need, awaited, began_at, until))
+        return True
+
+    def end_wait(self, job: Job, now: float) -> None:
+        """Record that a job goes on. A wait in vain counts like a held call, so that the cache grows at a later chance."""
+        wait = self._waits.agents.pop(job, None)
+        running = job.lease.residency.option
+        if wait is not None and running is not None and running.tokens < wait.need.likely:
+            self._resizer.record_wait(job, wait.need.likely, now - wait.began_at, now)
+
+    def review(self, now: float) -> None:
+        """Wake the agents whose wait is over, or can gain nothing. Call this about once a second."""
+        agents = self._waits.agents
+        for job in list(agents):
+            wait = agents.get(job)  # an earlier one's start may have rejected it
+            if wait is not None and wait.awaited and (now >= wait.until or self._is_leaving(job)):
+                agents[job] = wait._replace(awaited=frozenset())
+                self._dispatcher.advance(now)
+
+    def _record_demand(self, job: Job, need: CacheNeed, now: float) -> CacheNeed:
+        """Record and return a need together with that of the waiting agents. Without them, the next ones would find space."""
+        need = need.merged(self._waits.need_of_agents(job))
+        self._sizer.demand[job.replica].record(need.likely, now)
+        return need
+
+    def _wait_until(self, job: Job, awaited: frozenset[Job], began_at: float, slack_s: float) -> float:
+        """Return when a wait would have to end, or `began_at` if there should be none."""
+        starts = [each.granted_at for each in awaited if each.granted_at is not None]
+        if not starts or job.deadline is not None or any(each.lease.priority < job.lease.priority for each in awaited):
+            return began_at
+        step_s = self._expected.step_s(job.replica)
         longest_s = max(FIRST_WAIT_S, self._sizer.demand[job.replica].waited_s)
-        return max(0.0, min(usual_s, longest_s, self._slack_s(job, lost_s, now)))
+        until = began_at + min(LONG_STEPS * step_s, longest_s, slack_s)
+        if max(starts) + step_s > until:  # it would probably be in vain
+            return began_at
+        return min(until, min(starts) + LONG_STEPS * step_s)
 
     def _larger(self, job: Job, need: CacheNeed, now: float) -> CacheNeed | None:
-        """Record the demand, and return as much of it as a restart could meet now."""
-        is_agent = job.lease.need.spare > 0  # not if the model ignores its tools
-        if job.is_background or not is_agent:
-            return None
-        self._sizer.demand[job.replica].record(need.likely, now)
-        if any(each.must_finish and each.replica == job.replica for each in self._slots.background_running):
+        """Return as much of a need as a restart could meet now."""
+        background = self._dispatcher.slots.background_running
+        if self._is_leaving(job) or any(each.must_finish and each.replica == job.replica for each in background):
             return None
         choices = (CacheNeed(likely=need.ample), need)
         return next((each for each in choices if self._resizer.can_grow_freely(job, each, now)), None)
+
+    def _is_leaving(self, job: Job) -> bool:
+        """Return whether a job's model takes no further requests, which a larger cache could serve."""
+        return self._dispatcher.is_draining or job.lease.residency.is_draining
 
     def _slack_s(self, job: Job, lost_s: float, now: float) -> float:
         """Return by how much a restart could be delayed, and still pay and meet the job's deadline. It is negative if not even now."""
@@ -68,3 +123,7 @@ class ToolCallGrowth:
         if job.deadline is not None:
             worth_s = min(worth_s, job.deadline.at - now - step_s)
         return worth_s - self._expected.load_s(job.replica) - lost_s
+
+
+def _is_agent(job: Job) -> bool:
+    return job.lease.need.spare > 0 and not job.is_background  # it has no spare if the model ignores its tools

@@ -2,7 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+from typing import NamedTuple
+
 from roost.worker.core.jobs import Job
+from roost.worker.core.memory.options import NO_NEED, CacheNeed
+
+
+class AgentWait(NamedTuple):
+    """An agent's wait for the end of the `awaited` jobs, so that its model can then restart for `need`. It ends by `until`."""
+
+    need: CacheNeed
+    awaited: frozenset[Job]
+    began_at: float
+    until: float
 
 
 class CacheWaits:
@@ -11,17 +24,21 @@ class CacheWaits:
     A job that has found the cache too full sleeps until another job of its model frees some. Junior jobs may pass it as long as a senior
     one runs, since it would wait for that one anyway. If it is then still kept out, they must pause or end, and no others start. A job is
     senior by its priority, and then by its age. A *parked* job is background work that waits until its model may restart.
+    Nobody waits behind one of the `agents`.
     """
 
     def __init__(self) -> None:
         self.waiting: dict[Job, bool] = {}  # from its first wait until it has its space; whether it needs a restart rather than space
         self.parked: dict[Job, None] = {}
+        self.agents: dict[Job, AgentWait] = {}  # from its first wait until it has its space, or has asked for the restart
         self._asleep: dict[Job, None] = {}
         self._running: set[Job] = set()
 
     def may_start(self, job: Job) -> bool:
         """Return whether a queued job may be granted."""
         if job in self._asleep or job in self.parked:
+            return False
+        if job in self.agents and not self._running.isdisjoint(self.agents[job].awaited):
             return False
         return not any(self._holds_back(other, job) for other in self.waiting)
 
@@ -39,6 +56,17 @@ class CacheWaits:
     def is_awaited(self, model: str) -> bool:
         """Return whether a job waits for the model's cache."""
         return any(job.replica == model for job in self.waiting)
+
+    def need_of_agents(self, job: Job) -> CacheNeed:
+        """Return the cache for which agents wait on a job's replica."""
+        need = NO_NEED
+        for other, wait in self.agents.items():
+            if other.replica == job.replica:
+                need = need.merged(wait.need)
+        return need
+
+    def running_among(self, numbers: Container[int]) -> frozenset[Job]:
+        return frozenset(job for job in self._running if job.number in numbers)
 
     def started(self, job: Job) -> None:
         """Record that a job has been granted."""
@@ -68,6 +96,8 @@ class CacheWaits:
             self._wake(job.replica)
         if self.parked:
             self.parked.pop(job, None)
+        if self.agents:
+            self.agents.pop(job, None)
 
     def _wake(self, model: str) -> None:
         self._asleep = {job: None for job in self._asleep if job.replica != model}

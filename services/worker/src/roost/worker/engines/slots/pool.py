@@ -18,13 +18,11 @@ from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.kvcache.admission import AFTER_RESTART, Recovery, Shortage
-from roost.worker.kvcache.effects import CacheRequest, Grow, RunCall, Wait
+from roost.worker.kvcache.effects import CacheRequest, RunCall
 from roost.worker.kvcache.slots import Ending
 
 LIKELY_LIMIT_TOKENS: Final = 512  # a response is expected to reach a limit up to this
 _NOT_OF_CACHES: Final = ("batch_tokens=", "context_tokens=", "n_gpu_layers=", "threads=")  # a KV cache fits a server that differs in these
-
-_Taken = Slot | Wait | Grow
 
 
 class AdapterSlots:
@@ -57,24 +55,12 @@ class AdapterSlots:
         owner = Owner(slots.model, self._fingerprint, origin.tenant)
         prompt = Conversation(owner, (text or b"")[:MAX_TEXT_BYTES], turn=origin.turn if text else None)
         if not isinstance(request, SegmentedResponse):
-            taken = await self._admit(CacheRequest(prompt, claim_for_inputs(request), is_pinned=False), origin)
-            return taken if isinstance(taken, Slot) else taken.shortage
+            return await self._admit(CacheRequest(prompt, claim_for_inputs(request), is_pinned=False), origin)
         if request.use is None:
             request.use = self._begin_turn(prompt, origin)
             await self._fetch(prompt, origin.cache_peer, request.use)
         if len(prompt.text) < LONG_PREFILL_BYTES or not self.saves or request.has_begun:
-            taken = await self._take(prompt, origin, request, is_pinned=text is not None)
-        else:
-            taken = await self._take_after_siblings(prompt, origin, request)
-        if isinstance(taken, Slot):
-            return taken
-        shortage = taken.shortage
-        may_wait = shortage.is_for_tool_calls and shortage.delays_restart and not request.has_begun
-        limit_s = origin.user.wait_limit_s(shortage) if may_wait else 0.0
-        return await slots.wait_for_tool_calls(taken.request, shortage, limit_s) if limit_s else shortage
-
-    async def _take_after_siblings(self, prompt: Conversation, origin: RequestOrigin, request: SegmentedResponse) -> _Taken:
-        slots = self._slots
+            return await self._take(prompt, origin, request, is_pinned=text is not None)
         sibling = await slots.siblings.enter(prompt, lambda: slots.cached_bytes(prompt), lambda: slots.token_s or UNMEASURED_TOKEN_S)
         taken = None
         try:
@@ -109,12 +95,12 @@ class AdapterSlots:
             if any(is_continued(each, wanted) for each in replica.idle_conversations()):
                 await replica.save_idle(lambda held: is_continued(held, wanted))
 
-    async def _take(self, prompt: Conversation, origin: RequestOrigin, response: SegmentedResponse, *, is_pinned: bool) -> _Taken:
+    async def _take(self, prompt: Conversation, origin: RequestOrigin, response: SegmentedResponse, *, is_pinned: bool) -> Slot | Shortage:
         slots = self._slots
         claim = await claim_for_response(slots, response, prompt)
         is_continuable = claim.recovery is Recovery.CONTINUE and claim.can_stream and not claim.starts_tool_call
         if not is_continuable and origin.user.is_cache_growing():  # every other request would wait for its end
-            return Wait(CacheRequest(prompt, claim), AFTER_RESTART)
+            return AFTER_RESTART
         if must_take_turns(slots, claim, response):  # llama.cpp runs a batch that names a slot one prompt at a time
             claim, is_pinned = claim._replace(prompts=1, sequences=1), True
         if claim.is_counted:
@@ -124,10 +110,11 @@ class AdapterSlots:
         request = CacheRequest(prompt, claim, is_pinned, response.use or ConversationUse(), origin.user.rank)
         request.expected_tokens = limit if is_likely else None
         request.may_evict = response.may_evict
+        request.awaited_tokens = origin.user.awaited_tokens()
         earlier = slots.conversations()
         taken = await self._admit(request, origin)
-        if not isinstance(taken, Slot):
-            return taken._replace(shortage=self._with_siblings(taken.shortage, prompt))
+        if isinstance(taken, Shortage):
+            return self._with_siblings(taken, prompt)
         try:
             await self._prepare(taken, prompt, response, earlier)
         except BaseException:
@@ -135,10 +122,10 @@ class AdapterSlots:
             raise
         return taken
 
-    async def _admit(self, request: CacheRequest, origin: RequestOrigin) -> _Taken:
+    async def _admit(self, request: CacheRequest, origin: RequestOrigin) -> Slot | Shortage:
         verdict = await self._slots.admit(request, self._adapter_fields)
         if not isinstance(verdict, RunCall):
-            return verdict
+            return verdict.shortage
         origin.user.record_admitted()
         return Slot(self._slots, verdict, origin.user, self._adapter_fields)
 

@@ -17,7 +17,6 @@ from roost.worker.conversations.store import ConversationStore, save_limit_s
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.saving import SlotSaver
 from roost.worker.engines.slots.siblings import Siblings
-from roost.worker.kvcache.admission import Shortage
 from roost.worker.kvcache.effects import CacheEffect, CacheRequest, Erase, Grow, PauseCall, Restore, RunCall, Save, Wait
 from roost.worker.kvcache.layout import SlotLayout
 from roost.worker.kvcache.manager import MARGIN_S, KvCacheManager
@@ -55,7 +54,6 @@ class ServerSlots:
         self._tasks: set[asyncio.Task[None]] = set()
         self._unwritten: set[SavedConversation] = set()
         self._step_ended = asyncio.Event()
-        self._calls_changed = asyncio.Event()
         self._is_polling = False
         self._is_closed = False
         store.servers.add(self)
@@ -94,26 +92,6 @@ class ServerSlots:
         """Free a request's part of the cache. Idempotent."""
         self._admitted.pop(request, None)
         self.perform(self.manager.release(request, outcome))
-        self._wake_agents()
-
-    async def wait_for_tool_calls(self, request: CacheRequest, shortage: Shortage, limit_s: float) -> Shortage:
-        """Wait up to `limit_s` until no tool call delays a restart. Return the request's shortage, which says whether one still does."""
-        tool_calls = self.manager.tool_calls
-        tool_calls.begin_wait(request)
-        try:
-            async with asyncio.timeout(limit_s):
-                while tool_calls.is_worth_waiting(request) and not self._is_closed:
-                    await self._calls_changed.wait()
-        except TimeoutError:
-            tool_calls.give_up()
-            self._wake_agents()
-        finally:
-            shortage = tool_calls.end_wait(request, shortage)
-        return shortage
-
-    def _wake_agents(self) -> None:
-        self._calls_changed.set()
-        self._calls_changed.clear()
 
     async def _refresh(self) -> None:
         """Ask the server how far cancelled requests have come, and which slots it has given to unpinned ones."""
@@ -239,7 +217,6 @@ class ServerSlots:
         self.store.servers.discard(self)
         self._abandon()
         self._step_ended.set()
-        self._wake_agents()
         self.calls.folder.close()
 
     def _abandon(self) -> None:

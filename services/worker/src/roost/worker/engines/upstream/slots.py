@@ -34,9 +34,9 @@ class CacheUser:
         """Return whether the request, which has generated `output_tokens`, would get a larger cache if it paused."""
         return False
 
-    def wait_limit_s(self, shortage: Shortage) -> float:  # noqa: ARG002
-        """Return how long the request should wait for the end of others' tool calls, to get a larger cache then. 0: not at all."""
-        return 0.0
+    def awaited_tokens(self) -> int:
+        """Return the cache for which the server's agents wait, or 0."""
+        return 0
 
     def record_admitted(self) -> None:
         """Record that the request has got its part of the cache."""
