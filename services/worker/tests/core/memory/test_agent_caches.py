@@ -150,7 +150,7 @@ def further_agent(world, age_s=0, **fields):
         pytest.param(QWEN + 45_000, 5, 0, 0, {}, 0, id="no memory"),
     ],
 )
-def test_an_agent_waits_for_others_calls_only_while_a_restart_would_pay(monkeypatch, ram, step_s, age_s, held_s, fields, wait_s):
+def test_an_agent_waits_for_others_calls_only_while_a_restart_would_pay(monkeypatch, *, ram, step_s, age_s, held_s, fields, wait_s):
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", step_s)
     world = warm_world(ram)
     world.core.sizer.demand["m"].record_wait(0, held_s)

@@ -197,7 +197,7 @@ class JobDispatcher:
             run_s = now - job.granted_at if is_ok and job.granted_at is not None else None
             self.tasks.end(job.model, job.conversation, now, run_s=run_s, calls_tool=job.calls_tool, tokens=job.tokens)
 
-    def requeue(  # noqa: PLR0913
+    def requeue(
         self,
         job: Job,
         now: float,
