@@ -101,6 +101,13 @@ def test_a_model_that_cannot_call_tools_is_known_before_its_download(cluster, na
     assert ("tools" in cluster.roost("models", "show", name)) is lacks_tools
 
 
+def test_an_entrys_own_template_decides_whether_a_file_on_the_hub_can_call_tools(cluster):
+    cluster.files["retold/m.gguf"] = write_tiny_gguf(cluster.folder / "tools.gguf", chat_template=CHAT_TEMPLATE).read_bytes()
+    add(cluster, "as-is", source="hf:org/retold/m.gguf")
+    add(cluster, "retold", source="hf:org/retold/m.gguf", options={"chat_template": QWEN_TEMPLATE})
+    assert [fits(cluster, name, "cpu")["cpu"].lacks_tools for name in ("as-is", "retold")] == [True, False]
+
+
 @pytest.mark.parametrize(("name", "settings"), [("long", {}), ("long-preset", {"preset": "llama.cpp"})])
 def test_a_context_that_exceeds_a_workers_memory_is_refused_before_the_download(cluster, name, settings):
     cluster.files["long/m.gguf"] = write_tiny_gguf(cluster.folder / "long.gguf", trained=2**22).read_bytes()

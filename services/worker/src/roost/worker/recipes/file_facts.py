@@ -88,12 +88,15 @@ def read_gguf(path: Path, entry: ModelSpec, *, is_unquantized: bool = False) -> 
 
 def _lacks_tools(template: bytes, path: Path, entry: ModelSpec) -> bool:
     """Return whether the model's server is known to use this chat template, and that has no tools."""
-    if not template or TOOLS.search(template):
-        return False
-    is_replaced = any("chat-template" in word.lower().replace("_", "-") for word in (*entry.command, *entry.args, *entry.options))
-    if entry.engine == COMMAND and (is_replaced or entry.command):
+    if not template or TOOLS.search(template) or has_unknown_template(entry):
         return False
     return bool(entry.options.get("chat_template")) or not find_template(path, TOOL_USE_TEMPLATE)
+
+
+def has_unknown_template(entry: ModelSpec) -> bool:
+    """Return whether an entry's command may give its server a chat template of its own."""
+    is_replaced = any("chat-template" in word.lower().replace("_", "-") for word in (*entry.command, *entry.args, *entry.options))
+    return entry.engine == COMMAND and (is_replaced or bool(entry.command))
 
 
 def _read_weights(path: Path) -> GgufFile:

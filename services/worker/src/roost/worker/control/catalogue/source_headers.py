@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -20,7 +20,7 @@ from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.hub_models import read_remote
 from roost.worker.model_files.download.inspection import ReadStart
 from roost.worker.recipes.facts import GgufFile
-from roost.worker.recipes.file_facts import read_gguf
+from roost.worker.recipes.file_facts import has_unknown_template, read_gguf
 
 HEADER_BYTES: Final = (2**18, 2**24, 2**26)  # tried in turn: a header without a vocabulary, a usual one, and the limit
 MAX_REMEMBERED: Final = 256
@@ -33,12 +33,12 @@ class SourceHeaders:
 
     def __init__(self, reader_of: Callable[[ModelSpec], ReadStart]) -> None:
         self._reader_of = reader_of
-        self._known: dict[tuple[str, ...], GgufFile | BadGguf] = {}
+        self._known: dict[Hashable, GgufFile | BadGguf] = {}
         self._reading = asyncio.Lock()  # bounds the memory, and lets a second query use the first one's result
 
     def known(self, entry: ModelSpec) -> GgufFile | BadGguf | None:
         """Return what the last read of the entry's source has found, if anything."""
-        return self._known.get(_files_of(entry))
+        return self._known.get(_key_of(entry))
 
     async def hub_model(self, entry: ModelSpec) -> HubModel | None:
         """Describe a vLLM or SGLang model that is on the hub. Return None if that cannot be read soon."""
@@ -49,7 +49,7 @@ class SourceHeaders:
 
     async def read(self, entry: ModelSpec) -> None:
         """Read the entry's source, unless it is known to be valid. Raises Uninspected."""
-        key = _files_of(entry)
+        key = _key_of(entry)
         try:
             async with asyncio.timeout(TIMEOUT_S), self._reading:
                 if not isinstance(self._known.get(key), GgufFile):
@@ -62,8 +62,10 @@ class SourceHeaders:
             del self._known[next(iter(self._known))]
 
 
-def _files_of(entry: ModelSpec) -> tuple[str, ...]:
-    return entry.source, entry.mmproj, str(entry.options.get("draft", ""))
+def _key_of(entry: ModelSpec) -> Hashable:
+    """Return the settings on which the facts of an entry's source depend."""
+    draft, template = (str(entry.options.get(name, "")) for name in ("draft", "chat_template"))
+    return entry.source, entry.mmproj, draft, template, has_unknown_template(entry)
 
 
 async def _read_model(entry: ModelSpec, read: ReadStart) -> GgufFile:
