@@ -171,12 +171,20 @@ def test_a_restart_for_an_agent_must_wait_for_the_calls_that_stream():
     assert (grow.shortage.is_for_tool_calls, grow.shortage.delayed_by) == (True, {each.number for each in calls})
 
 
-@pytest.mark.parametrize(("awaited_tokens", "verdict"), [(50_000, RunCall), (70_000, Grow)])
-def test_an_agent_does_not_pass_those_that_wait_for_a_larger_cache(awaited_tokens, verdict):
+@pytest.mark.parametrize(("queued_tokens", "verdict"), [(50_000, RunCall), (70_000, Grow)])
+def test_an_agent_does_not_pass_those_that_wait_for_a_larger_cache(queued_tokens, verdict):
     cache = Cache(50_000, 32_768)
     agent = new_agent(cache)
-    agent.awaited_tokens = awaited_tokens
+    agent.queued_tokens = queued_tokens
     assert kinds(cache.manager.arrive(agent)) == [verdict]
+
+
+def test_short_requests_delay_a_restart_for_agents_only_once():
+    cache = Cache(40_000, 32_768)
+    cache.start(100, 64)
+    agent = new_agent(cache)
+    agent.queued_tokens = 50_000
+    assert not cache.manager.arrive(agent)[0].shortage.delayed_by
 
 
 def test_no_restart_for_agents_loses_a_held_call():

@@ -162,13 +162,18 @@ class MemoryWorld:
                 assert not residency.running
                 self._at(0.1, lambda: self.core.lifecycle.closed(residency, self.now))
             case Grant(job) if not self.requests[job].result:
-                self.core.resizer.resumed(job, self.now)
-                if not (self.requests[job].has_tools and self.core.resizer.prepare(job, job.lease.need, self.now)):
-                    self._run(self.requests[job])
+                self._grant(self.requests[job])
             case Preempt(job):
                 self.end(self.requests[job], "Preempted")
             case Reject(holder, error) if holder in self.requests:
                 self.requests[holder].result = type(error).__name__
+
+    def _grant(self, request):
+        job, resizer = request.job, self.core.resizer
+        resizer.resumed(job, self.now)
+        is_first, job.has_begun = not job.has_begun, True
+        if not (is_first and request.has_tools and resizer.prepare(job, job.lease.need, self.now)):
+            self._run(request)
 
     def _run(self, request):
         job, resizer = request.job, self.core.resizer

@@ -145,7 +145,8 @@ def further_agent(world, age_s=0, **fields):
         pytest.param(RAM_32_GB, 300, 0, 0, {}, 0, id="slow steps that have only begun"),
         pytest.param(RAM_32_GB, 300, 280, 0, {}, 30, id="slow steps that should end soon"),
         pytest.param(RAM_32_GB, 300, 0, 1000, {}, 600, id="slow steps whose calls were held"),
-        pytest.param(RAM_32_GB, 5, 0, 0, {"timeout_s": 60}, 0, id="a deadline"),
+        pytest.param(RAM_32_GB, 5, 0, 0, {"timeout_s": 40}, 0, id="a near deadline"),
+        pytest.param(RAM_32_GB, 5, 0, 0, {"timeout_s": 70}, 7, id="a later deadline"),
         pytest.param(RAM_32_GB, 5, 0, 0, {"priority": 5}, 0, id="an urgent agent"),
         pytest.param(QWEN + 45_000, 5, 0, 0, {}, 0, id="no memory"),
     ],
@@ -180,6 +181,23 @@ def test_a_draining_worker_neither_waits_nor_restarts_for_agents(ends_at_once):
         world.end(request, "ok")
     world.wait(1)
     assert (agent.started_at is not None, len(world.loads)) == (True, 1)
+
+
+def test_a_wait_that_ends_without_a_restart_stops_no_background_work():
+    world = warm_world()
+    running = world.send("m", 100, is_background=True, lasts_s=20)
+    further_agent(world)
+    later = world.send("m", 100, is_background=True)
+    world.wait(21)
+    assert (running.result, later.result) == ("ok", "ok")
+
+
+def test_an_edit_during_a_wait_loads_the_model_only_once():
+    world = warm_world()
+    agents = calling(world, 3)
+    world.edit("m", QWEN + 1)
+    world.wait(30)
+    assert ({each.result for each in agents}, len(world.loads)) == ({"ok"}, 2)
 
 
 def test_an_agent_that_stops_waiting_causes_no_restart():

@@ -125,7 +125,8 @@ class JobDispatcher:
     def _preempt_background(self, now: float) -> None:
         """Stop the background requests whose memory or slot another request waits for, and return those queued behind it."""
         slots = self.slots
-        queued = [each for each in self.holders.values() if isinstance(each, Job) and each.ticket is not None] if slots.queue_depth else ()
+        queued = [each for each in self.holders.values() if isinstance(each, Job) and each.ticket is not None] if slots.queue_depth else []
+        queued = [job for job in queued if not slots.waits.awaits_calls(job)]  # its restart may never come
         wanted = {job.lease.residency for job in queued if job.lease.residency.stage is Stage.READY}
         stoppable = [job for job in slots.background_running if job.is_preempted or not job.must_finish]
         for job in stoppable:

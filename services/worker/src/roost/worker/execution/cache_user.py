@@ -50,7 +50,7 @@ class JobCacheUser(CacheUser):
         now = self._clock()
         return any(self._resizer.can_grow(self._job, need, now) for need in self._fit.needs_for(shortage, output_tokens))
 
-    def awaited_tokens(self) -> int:
+    def queued_tokens(self) -> int:
         return self._driver.core.slots.waits.need_of_agents(self._job).likely
 
     def record_admitted(self) -> None:

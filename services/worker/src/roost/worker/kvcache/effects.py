@@ -18,7 +18,7 @@ class CacheRequest:
     - `rank`: the lowest pauses first.
     - `expected_tokens`: its likely output, if that is known.
     - `may_evict`: it need not ask for a larger cache before it evicts another conversation, or for others' tool calls.
-    - `awaited_tokens`: the cache for which agents wait in the queue, or 0.
+    - `queued_tokens`: the cache for which agents wait in the queue, or 0.
     """
 
     prompt: Conversation
@@ -28,7 +28,7 @@ class CacheRequest:
     rank: tuple[int, int] = (0, 0)
     expected_tokens: int | None = None
     may_evict: bool = True
-    awaited_tokens: int = 0
+    queued_tokens: int = 0
 
     @property
     def number(self) -> int:

@@ -29,11 +29,13 @@ def shortage_for_tool_calls(table: SlotTable, request: CacheRequest) -> Shortage
     claims = [request.claim, *(each for each in map(_counted_claim, running) if each.offers_tools)]
     limit = table.layout.context_limit
     cells = sum(min(limit, each.cells_for(min(each.max_tokens or LONG_TOKENS, LONG_TOKENS))) for each in claims)
-    if (len(claims) == 1 or table.fits(cells)) and table.fits(request.awaited_tokens):
+    if (len(claims) == 1 or table.fits(cells)) and table.fits(request.queued_tokens):
         return None
     delaying = [each.request for each in running if each.holds_tool_call or not each.is_continuable]
     if not all(each.claim.offers_tools or each.claim.is_short for each in delaying):
         return None
+    if request.queued_tokens:  # an agent has waited already, and short requests may never stop coming
+        delaying = [each for each in delaying if each.claim.offers_tools]
     agents = min(table.layout.count, 2 * len(claims))  # so that those that come later need no further restart
     wanted_cells = round(NEXT_TURNS * cells * max(1.0, agents / len(claims)))
     contents = [*map(_content_of, running), *(slot.content for slot in table.free())]

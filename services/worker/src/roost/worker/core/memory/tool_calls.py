@@ -23,6 +23,7 @@ LONG_STEPS: Final = 2  # a request that has run for this many usual steps may go
 # A request rarely waits for more than one step. But the agents may also never overlap again. So on a slow machine, a wait is limited to
 # what clients take for a normal first token, until the small cache has cost more than that.
 FIRST_WAIT_S: Final = 30.0
+DEADLINE_SHARE: Final = 0.1  # the most of its time that a request gives to a wait, since its run may take longer than expected
 
 
 class ToolCallGrowth:
@@ -64,9 +65,11 @@ class ToolCallGrowth:
         earlier = self._waits.agents.get(job)
         began_at = now if earlier is None else earlier.began_at
         until = self._wait_until(job, awaited, began_at, self._slack_s(job, lost_s, now))
-        if until <= now or self._larger(job, need, now) is None:
+        larger = self._larger(job, need, now) if now < until else None
+        if larger is None:
             self.end_wait(job, now)
             return False
+        job.lease.need = job.lease.need.merged(larger)  # for a load that comes first, as after an edit
         self._dispatcher.requeue(job, now, agent_wait=AgentWait(need, awaited, began_at, until))
         return True
 
@@ -95,10 +98,12 @@ class ToolCallGrowth:
     def _wait_until(self, job: Job, awaited: frozenset[Job], began_at: float, slack_s: float) -> float:
         """Return when a wait would have to end, or `began_at` if there should be none."""
         starts = [each.granted_at for each in awaited if each.granted_at is not None]
-        if not starts or job.deadline is not None or any(each.lease.priority < job.lease.priority for each in awaited):
+        if not starts or any(each.lease.priority < job.lease.priority for each in awaited):
             return began_at
         step_s = self._expected.step_s(job.replica)
         longest_s = max(FIRST_WAIT_S, self._sizer.demand[job.replica].waited_s)
+        if job.deadline is not None:
+            longest_s = min(longest_s, DEADLINE_SHARE * job.deadline.timeout_s)
         until = began_at + min(LONG_STEPS * step_s, longest_s, slack_s)
         if max(starts) + step_s > until:  # it would probably be in vain
             return began_at

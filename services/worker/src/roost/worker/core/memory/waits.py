@@ -38,9 +38,13 @@ class CacheWaits:
         """Return whether a queued job may be granted."""
         if job in self._asleep or job in self.parked:
             return False
-        if job in self.agents and not self._running.isdisjoint(self.agents[job].awaited):
+        if self.awaits_calls(job):
             return False
         return not any(self._holds_back(other, job) for other in self.waiting)
+
+    def awaits_calls(self, job: Job) -> bool:
+        """Return whether a job is an agent that waits for running jobs to end."""
+        return job in self.agents and not self._running.isdisjoint(self.agents[job].awaited)
 
     def must_give_way(self, job: Job) -> bool:
         """Return whether a senior job waits for a running job's part of the cache."""

@@ -110,7 +110,7 @@ class AdapterSlots:
         request = CacheRequest(prompt, claim, is_pinned, response.use or ConversationUse(), origin.user.rank)
         request.expected_tokens = limit if is_likely else None
         request.may_evict = response.may_evict
-        request.awaited_tokens = origin.user.awaited_tokens()
+        request.queued_tokens = origin.user.queued_tokens()
         earlier = slots.conversations()
         taken = await self._admit(request, origin)
         if isinstance(taken, Shortage):

@@ -34,7 +34,7 @@ class CacheUser:
         """Return whether the request, which has generated `output_tokens`, would get a larger cache if it paused."""
         return False
 
-    def awaited_tokens(self) -> int:
+    def queued_tokens(self) -> int:
         """Return the cache for which the server's agents wait, or 0."""
         return 0
 
