@@ -97,8 +97,15 @@ def test_a_file_has_the_same_fit_on_the_hub_as_on_disk(cluster):
 def test_a_model_that_cannot_call_tools_is_known_before_its_download(cluster, name, template, settings, lacks_tools):
     cluster.files[f"{name}/m.gguf"] = write_tiny_gguf(cluster.folder / "tools.gguf", chat_template=template).read_bytes()
     add(cluster, name, source=f"hf:org/{name}/m.gguf", **settings)
-    assert fits(cluster, name, "cpu")["cpu"].lacks_tools is lacks_tools
-    assert ("tools" in cluster.roost("models", "show", name)) is lacks_tools
+    fit, shown = fits(cluster, name, "cpu")["cpu"], cluster.roost("models", "show", name)
+    assert (fit.lacks_tools, fit.has_tools) == (lacks_tools, not lacks_tools)
+    assert ("tools" in shown, "cannot" in shown) == (True, lacks_tools)
+
+
+def test_nothing_is_said_of_the_tools_of_a_file_without_a_template(cluster):
+    cluster.files["bare/m.gguf"] = write_tiny_gguf(cluster.folder / "tools.gguf", chat_template="").read_bytes()
+    add(cluster, "bare", source="hf:org/bare/m.gguf")
+    assert "tools" not in cluster.roost("models", "show", "bare")
 
 
 def test_an_entrys_own_template_decides_whether_a_file_on_the_hub_can_call_tools(cluster):
@@ -173,7 +180,8 @@ def test_a_repository_that_cannot_be_converted_needs_a_preset(cluster):
 def test_vllm_cannot_call_tools_without_a_parser_for_the_model(cluster, name, config, lacks_tools):
     cluster.files.update({f"{name}/config.json": json.dumps(config).encode(), f"{name}/model.safetensors": 100 * MB})
     add(cluster, name, source=f"hf:org/{name}", preset="vllm")
-    assert fits(cluster, name, "gpu")["gpu"].lacks_tools is lacks_tools
+    fit = fits(cluster, name, "gpu")["gpu"]
+    assert (fit.lacks_tools, fit.has_tools) == (lacks_tools, not lacks_tools)
 
 
 @pytest.mark.parametrize(

@@ -69,6 +69,8 @@ def _lost_slots(fit: ModelFit) -> Iterator[str]:
 def _abilities(fit: ModelFit) -> Iterator[str]:
     if fit.lacks_tools:
         yield "It cannot call tools."
+    elif fit.has_tools:
+        yield "It can call tools."
     if fit.has_mtp_head:
         yield "The file has a multi-token prediction head. It is used if options.speculative is draft-mtp."
 

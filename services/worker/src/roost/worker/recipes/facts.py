@@ -74,6 +74,7 @@ class GgufFile:
     draft: GgufFile | None = None
     can_think: bool = False
     template_lacks_tools: bool = False
+    template_has_tools: bool = False  # neither is true if the template is unknown
     reported: ReportedSizes = field(default_factory=ReportedSizes)
 
 

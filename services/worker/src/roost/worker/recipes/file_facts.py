@@ -76,6 +76,7 @@ def read_gguf(path: Path, entry: ModelSpec, *, is_unquantized: bool = False) -> 
     template = str(entry.options.get("chat_template", "")).encode() or find_template(path)
     lacks_tools = _lacks_tools(template, path, entry)
     file = replace(file, is_unquantized=is_unquantized, can_think=bool(THINKING.search(template)), template_lacks_tools=lacks_tools)
+    file = replace(file, template_has_tools=bool(template) and not (lacks_tools or has_unknown_template(entry)))
     with suppress(BadGguf, OSError):
         if (projector := projector_of(entry, path)) is not None:
             compute_bytes = projector_compute_bytes(read_shape(projector))

@@ -199,6 +199,12 @@ def _lacks_file(recipe: ModelRecipe) -> bool:
     return _needs_gguf(recipe.entry) and (recipe.facts.file is None or recipe.facts.file.is_unquantized)
 
 
+def _knows_tools(recipe: ModelRecipe) -> bool:
+    if has_family(recipe.entry):
+        return recipe.facts.model is not None
+    return recipe.facts.file is not None and recipe.facts.file.template_has_tools
+
+
 def _lacks_tools(recipe: ModelRecipe) -> bool:
     spec = recipe.spec
     if has_family(recipe.entry) and recipe.facts.model is None:  # its tool parser has not been chosen
@@ -217,6 +223,7 @@ def _fill_in(message: admin_pb2.ModelFit, recipe: ModelRecipe, counted: Holding 
     message.wanted_slots = recipe.entry.max_parallel
     message.cache_tokens = spec.cache_tokens
     message.lacks_tools = _lacks_tools(recipe)
+    message.has_tools = _knows_tools(recipe) and not message.lacks_tools
     if (size := spec.auto_size) is not None:
         message.context_tokens = min(size.cache_tokens, size.reachable_tokens)
         message.max_context_tokens = size.reachable_tokens
