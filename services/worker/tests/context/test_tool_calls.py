@@ -49,13 +49,14 @@ class Chat:
 
     def __init__(self, running, text="hi", level=0, **fields):
         self.body = b""
+        self.progress = RequestProgress()
         self._level = level
         self._fields = {"messages": [{"role": "user", "content": text}], "stream": True, **fields}
         self.task = asyncio.create_task(self._run(running))
 
     async def _run(self, running):
         http = HttpRequest("/v1/chat/completions", json.dumps(self._fields).encode(), is_stream=self._fields["stream"])
-        async for event in running.runtime.generate(GenerationRequest(model="m", http=http, priority=self._level)):
+        async for event in running.runtime.generate(GenerationRequest(model="m", http=http, priority=self._level), self.progress):
             self.body += event.body if isinstance(event, HttpChunk) else b""
         return event
 
@@ -224,7 +225,8 @@ SHORT_START = [*TEXT[:3], *call_pieces(FILE)]
 def patient(monkeypatch, small_start, space_for_one_agent):
     """Agents' steps count as so long that no wait for a call ends by its limit."""
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
-    monkeypatch.setattr("roost.worker.core.memory.tool_calls.FIRST_WAIT_S", 1e7)
+    monkeypatch.setattr("roost.worker.core.memory.tool_calls.PLAIN_WAIT_S", 1e7)
+    monkeypatch.setattr("roost.worker.execution.attempts.LOGGED_WAIT_S", 0)
 
 
 def waiting(running):
@@ -250,10 +252,26 @@ async def test_agents_that_start_during_a_call_get_one_restart_after_it_and_keep
             await eventually(lambda: len(waiting(running)) == 3)
             await Chat(running, max_tokens=1).task
             assert (agents[0].task.done(), running.runtime.core.loads) == (False, 1)
+            assert running.runtime.request_status(agents[1].progress).phase is GenerationPhase.QUEUED
             meter.set_pace(0)
             assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 4
         assert running.runtime.core.loads == 2
     assert not [line for line in logs if line["event"] in ("tool_call_held", "response_paused")]
+    assert {line["lacks_memory"] for line in logs if line["event"] == "waited_for_kv_cache"} == {False}
+
+
+@needs_meter
+async def test_the_log_says_that_a_call_was_held_for_lack_of_memory(tmp_path, meter, patient):
+    async with serving(tmp_path, SHORT_START, trained=8192) as running:
+        await running.runtime.load("m")
+        one_agent = running.runtime.core.sizer.options_of("m").sizes.covering(12_288).holding.size_bytes
+    async with serving(tmp_path, SHORT_START, memory=one_agent, trained=8192) as running:
+        with capture_logs() as logs:
+            first, second = await endless_call(running, meter), Chat(running, "x" * 1000, **AGENT)
+            await eventually(lambda: TEXT[2].encode() in second.body)
+            meter.set_pace(0)
+            await asyncio.gather(first.task, second.task)
+    assert [line["lacks_memory"] for line in logs if line["event"] == "tool_call_held"] == [True]
 
 
 @needs_meter
@@ -262,7 +280,7 @@ async def test_a_call_that_outlasts_a_wait_lets_the_agent_run_beside_it(tmp_path
         agents = [await endless_call(running, meter), Chat(running, "x" * 1000, **AGENT)]
         await eventually(lambda: waiting(running))
         waits, [job] = running.runtime.core.slots.waits, waiting(running)
-        waits.agents[job] = waits.agents[job]._replace(began_at=-1e7, until=0)
+        waits.agents[job] = waits.agents[job]._replace(began_at=-1e8, until=0)
         await eventually(lambda: TEXT[2].encode() in agents[1].body)
         assert (agents[0].task.done(), running.runtime.core.loads) == (False, 1)
         meter.set_pace(0)

@@ -41,6 +41,7 @@ class Request:
     lasts_s: float = 0.0  # of each segment, whatever its tokens
     timeout_s: float = 0.0
     is_held: bool = False  # it has run without the space for its tool call
+    hold: tuple | None = None  # since when, and for what cache
     has_asked: bool = False  # for that space
     started_at: float | None = None
 
@@ -118,6 +119,7 @@ class MemoryWorld:
     def end(self, request, result):
         if not request.result:
             request.result, request.cells = result, 0
+            self._end_a_hold(request.model)
             if result in ("ok", "cut"):
                 self.core.resizer.record_use(request.job, request.prompt + request.generated, self.now)
             self.core.release(request.job, self.now, is_ok=result == "ok")
@@ -206,6 +208,7 @@ class MemoryWorld:
         others = [other for other in self.requests.values() if other.model == request.model and other.has_tools and other.cells]
         cells = sum(min(LIMIT, each.prompt + CALL_TOKENS) for each in (request, *others))
         request.is_held = bool(others) and cells > capacity
+        request.hold = (self.now, cells) if request.is_held else None
         if request.has_asked or not (request.is_held or self.core.slots.waits.need_of_agents(job).likely > capacity):
             return False
         need = CacheNeed(likely=cells, ample=cells * 5 // 3)
@@ -213,6 +216,12 @@ class MemoryWorld:
             return True
         request.has_asked = True
         return not others and tool_calls.request(job, need, 0, self.now)
+
+    def _end_a_hold(self, model):
+        held = [each for each in self.requests.values() if each.model == model and each.hold and each.cells]
+        for request in held[:1]:
+            (since, cells), request.hold = request.hold, None
+            self.core.resizer.record_wait(request.job, cells, self.now - since, self.now)
 
     def _end_segment(self, request, segment):
         if request.result:

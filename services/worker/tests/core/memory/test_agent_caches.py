@@ -117,6 +117,19 @@ def test_agents_that_always_overlap_get_the_free_ram_and_have_no_call_held(set_u
     assert len(world.loads) - loads <= 2
 
 
+@pytest.mark.parametrize("lasts_s", [25, 100])
+def test_agents_whose_steps_are_much_longer_than_the_models_usual_requests_soon_get_their_cache(lasts_s):
+    world = warm_world()
+    latest = {}
+    for tick in range(6 * lasts_s):
+        world.core.times.served("m", 1.0)
+        for agent in range(min(4, 1 + 4 * tick // lasts_s)):
+            if agent not in latest or latest[agent].result:
+                [latest[agent]] = calling(world, lasts_s=lasts_s)
+        world.wait(1)
+    assert world.running("m").tokens >= 4 * TURN
+
+
 def test_agents_that_wait_for_a_call_take_no_slot_and_no_service_time():
     world = warm_world(2 * RAM_32_GB, others="a")
     world.ask("a", 100)
@@ -139,12 +152,12 @@ def further_agent(world, age_s=0, **fields):
 @pytest.mark.parametrize(
     ("ram", "step_s", "age_s", "held_s", "fields", "wait_s"),
     [
-        pytest.param(RAM_32_GB, 5, 0, 0, {}, 10, id="two steps"),
-        pytest.param(RAM_32_GB, 5, 6, 0, {}, 4, id="an older call"),
-        pytest.param(RAM_32_GB, 5, 11, 0, {}, 0, id="a long call"),
+        pytest.param(RAM_32_GB, 5, 0, 0, {}, 30, id="short steps"),
+        pytest.param(RAM_32_GB, 5, 20, 0, {}, 10, id="an older call"),
+        pytest.param(RAM_32_GB, 5, 31, 0, {}, 0, id="a long call"),
         pytest.param(RAM_32_GB, 300, 0, 0, {}, 0, id="slow steps that have only begun"),
         pytest.param(RAM_32_GB, 300, 280, 0, {}, 30, id="slow steps that should end soon"),
-        pytest.param(RAM_32_GB, 300, 0, 1000, {}, 600, id="slow steps whose calls were held"),
+        pytest.param(RAM_32_GB, 300, 0, 300, {}, 300, id="slow steps whose calls were held"),
         pytest.param(RAM_32_GB, 5, 0, 0, {"timeout_s": 40}, 0, id="a near deadline"),
         pytest.param(RAM_32_GB, 5, 0, 0, {"timeout_s": 70}, 7, id="a later deadline"),
         pytest.param(RAM_32_GB, 5, 0, 0, {"priority": 5}, 0, id="an urgent agent"),
@@ -165,7 +178,7 @@ def test_after_a_wait_in_vain_the_idle_model_grows():
     world = warm_world()
     tokens = world.running("m").tokens
     further_agent(world)
-    world.wait(12)
+    world.wait(32)
     for request in list(world.requests.values()):
         world.end(request, "cancelled")
     world.wait(20)
@@ -185,10 +198,10 @@ def test_a_draining_worker_neither_waits_nor_restarts_for_agents(ends_at_once):
 
 def test_a_wait_that_ends_without_a_restart_stops_no_background_work():
     world = warm_world()
-    running = world.send("m", 100, is_background=True, lasts_s=20)
+    running = world.send("m", 100, is_background=True, lasts_s=40)
     further_agent(world)
     later = world.send("m", 100, is_background=True)
-    world.wait(21)
+    world.wait(41)
     assert (running.result, later.result) == ("ok", "ok")
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
+from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Input
@@ -48,6 +49,8 @@ from roost.worker.kvcache.admission import AFTER_RESTART, Shortage
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.progress import RequestProgress
+
+LOGGED_WAIT_S: Final = 1.0
 
 log = get_logger()
 
@@ -163,7 +166,7 @@ class RequestAttempts:
                 self._after_cut(run, loaded, model.fingerprint)
             if run.is_queued:
                 fingerprint = model.fingerprint
-                await self._wait_in_queue(run)
+                await (self._wait_in_queue(run) if paused is None else self._wait_for_cache(run, paused))
                 model = await self._ready_model(run)
                 self._check_same_model(run, loaded, difference(fingerprint, model.fingerprint))
                 if not job.has_output:
@@ -183,7 +186,9 @@ class RequestAttempts:
         """Let the engine's KV cache ask about the request's job."""
         if run.spec.engine not in (LLAMA_SERVER, COMMAND):
             return
-        user = JobCacheUser(run.job, run.fit, run.progress, self._driver, self._metrics, clock=self._clock)
+        user = JobCacheUser(
+            run.job, run.fit, run.progress, self._driver, self._metrics, request_id=run.request.request_id, clock=self._clock
+        )
         if isinstance(run.engine_input, UpstreamBody):
             run.engine_input.origin = run.engine_input.origin._replace(user=user)
         else:
@@ -316,6 +321,16 @@ class RequestAttempts:
         run.is_queued = False
         await self._waiters.wait(run.job)
         self._resizer.resumed(run.job, self._clock())
+
+    async def _wait_for_cache(self, run: AdmittedRequest, paused: Paused) -> None:
+        """Wait in the queue for space in the KV cache or for a larger one, and log a wait that a user would notice."""
+        job, shortage, began_at = run.job, paused.shortage, self._clock()
+        tokens = 0 if shortage is None else max(shortage.own_tokens, shortage.all_tokens)
+        lacks_memory = self._resizer.lacks_memory(job, tokens, began_at)
+        await self._wait_in_queue(run)
+        seconds = round(self._clock() - began_at, 1)
+        if seconds >= LOGGED_WAIT_S:
+            log.info("waited_for_kv_cache", model=job.model, request_id=run.request.request_id, seconds=seconds, lacks_memory=lacks_memory)
 
     async def _reconcile(self, run: AdmittedRequest) -> None:
         """Restart the request's model if it does not run by its recipe."""

@@ -19,7 +19,7 @@ log = get_logger()
 class JobCacheUser(CacheUser):
     """The `CacheUser` of one job."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         job: Job,
         fit: RequestFit,
@@ -27,12 +27,14 @@ class JobCacheUser(CacheUser):
         driver: EffectDriver,
         metrics: WorkerMetrics,
         *,
+        request_id: str,
         clock: Callable[[], float],
     ) -> None:
         self.caller = job.caller
         self.is_background = job.is_background
         self.rank = job.rank
         self._job = job
+        self._request_id = request_id
         self._fit = fit
         self._progress = progress
         self._driver = driver
@@ -62,6 +64,7 @@ class JobCacheUser(CacheUser):
         self._progress.decoding(self._clock())
 
     def record_wait(self, tokens: int, seconds: float) -> None:
-        log.info("tool_call_held", model=self._job.model, seconds=round(seconds, 1), needed_cache_tokens=tokens)
+        fields = {"needed_cache_tokens": tokens, "lacks_memory": self._resizer.lacks_memory(self._job, tokens, self._clock())}
+        log.info("tool_call_held", model=self._job.model, request_id=self._request_id, seconds=round(seconds, 1), **fields)
         self._metrics.kv_cache.held(self._job.model, seconds)
         self._resizer.record_wait(self._job, tokens, seconds, self._clock())

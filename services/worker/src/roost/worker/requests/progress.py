@@ -82,11 +82,17 @@ class RequestProgress:
 
     def running_status(self, now: float) -> RequestStatus | None:
         """Return whether the request is decoding or how far its prefill is, or None if it is still queued."""
-        if self._granted_at is None:
+        started_at = self._started_at()
+        if started_at is None:
             return None
         if self._first_at is not None or self._decoding_at is not None:
             return RequestStatus(GenerationPhase.DECODE)
-        return prefill_status(self._prefilled, self._prefill_total, now - self._granted_at)
+        return prefill_status(self._prefilled, self._prefill_total, now - started_at)
+
+    def _started_at(self) -> float | None:
+        """Return when the request got its slot, or None if it has none yet, or went back to the queue before its first token."""
+        is_requeued = self.job is not None and self.job.granted_at is None
+        return None if is_requeued and self._first_at is None and self._decoding_at is None else self._granted_at
 
     def finished(self, reason: FinishReason, prompt_tokens: int, completion_tokens: int) -> None:
         """Record the finish reason and token counts that the engine reported. For an unreported count (-1), the worker's own is used."""
@@ -117,7 +123,8 @@ class RequestProgress:
 
     def times(self, now: float) -> PhaseTimes:
         """Return the request's load, queue, prefill and decode times until `now`."""
-        granted_at = now if self._granted_at is None else self._granted_at
+        started_at = self._started_at()
+        granted_at = now if started_at is None else started_at
         first_at = now if self._first_at is None else self._first_at
         last_at = now if self._last_at is None else self._last_at
         if self._decoding_at is not None and self._decoding_at >= granted_at:

@@ -30,6 +30,7 @@ class RecentDemand:
         self.outgrown_tokens = 0  # the context that has cut a response short since then
         self.peer_tokens = 0  # the largest cache of its model's replicas on other workers, as known before its load
         self.sized_tokens = 0  # the paged cache that it has last grown or shrunk to
+        self.agent_step_s = 0.0  # how long its agents' latest requests have run
         self._longest_wait_s = 0.0
         self._needs: list[_PastNeed] = []  # each is later and smaller than the one before
         self._agent_need = NO_NEED
@@ -40,8 +41,9 @@ class RecentDemand:
         larger = [each for each in self._needs if each.tokens > tokens]
         self._needs = [*larger[: MAX_NEEDS - 1], _PastNeed(now, tokens)]
 
-    def record_agent(self, need: CacheNeed, now: float) -> None:
-        """Record the need of a request that was planned with space for a tool call."""
+    def record_agent(self, need: CacheNeed, run_s: float, now: float) -> None:
+        """Record the need and the duration of a request that was planned with space for a tool call."""
+        self.agent_step_s = (self.agent_step_s + run_s) / 2 if self.agent_step_s else run_s
         self._agent_need = CacheNeed(likely=need.likely, spare=need.spare)
         self._agent_at = now
 

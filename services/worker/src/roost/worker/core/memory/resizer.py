@@ -129,6 +129,15 @@ class ModelResizer:
         """Return whether `grow` would succeed without shrinking another model."""
         return self._fits_free_memory(job.replica, need, now) and self.can_grow(job, need, now)
 
+    def lacks_memory(self, job: Job, tokens: int, now: float) -> bool:
+        """Return whether too little memory is free to give a job's model a larger cache, of at least `tokens`."""
+        options = self._sizer.options_of(job.replica)
+        if options is None:
+            return False
+        wanted = min(max(tokens, _tokens_of(job.lease.residency) + 1), options.sizes.most)
+        choice = self._sizer.for_restart(job.replica, options, CacheNeed(likely=wanted), now)
+        return choice.option.tokens < wanted or bool(choice.shrunk)
+
     def _fits_free_memory(self, name: str, need: CacheNeed, now: float) -> bool:
         options = self._sizer.options_of(name)
         return options is not None and not self._sizer.for_restart(name, options, need, now).shrunk
@@ -216,7 +225,7 @@ class ModelResizer:
         demand = self._sizer.demand[job.replica]
         demand.record(min(tokens, _tokens_of(residency)), now)
         if job.lease.need.spare:
-            demand.record_agent(job.lease.need, now)
+            demand.record_agent(job.lease.need, now - (job.granted_at or now), now)
 
     def _growth_for(self, job: Job, need: CacheNeed, now: float) -> _Growth:
         residency = job.lease.residency
@@ -350,7 +359,7 @@ class ModelResizer:
         if _is_faster(better, running):
             cause = Cause("restarted", "to use GPU memory that has become free")
         elif is_crowded and better.tokens >= wanted > running.tokens and not _leaves_gpus(better, running):
-            cause = Cause("restarted", f"its requests waited for each other, because its KV cache had only {running.tokens} tokens")
+            cause = Cause("restarted", f"its requests waited for space in its KV cache of {running.tokens} tokens")
         elif is_as_fast(better, running) and better.tokens >= self._tokens_for_two_agents(residency, now) > running.tokens:
             cause = Cause("restarted", f"its KV cache of {running.tokens} tokens had space for only one agent")
         else:

@@ -20,9 +20,9 @@ from roost.worker.core.time_estimates import TimeEstimates
 
 HELD_STEPS: Final = 4  # of a task, each of which would wait for another agent's response
 LONG_STEPS: Final = 2  # a request that has run for this many usual steps may go on for minutes, so nobody waits for it
-# A request rarely waits for more than one step. But the agents may also never overlap again. So on a slow machine, a wait is limited to
-# what clients take for a normal first token, until the small cache has cost more than that.
-FIRST_WAIT_S: Final = 30.0
+# A wait that clients take for a slow first token. No younger request counts as long, since steps that overlap take longer than usual ones.
+# On a slow machine, no wait is longer until the small cache has cost more than that, since the agents may never overlap again.
+PLAIN_WAIT_S: Final = 30.0
 DEADLINE_SHARE: Final = 0.1  # the most of its time that a request gives to a wait, since its run may take longer than expected
 
 
@@ -47,7 +47,7 @@ class ToolCallGrowth:
             return False
         need = self._record_demand(job, need, now)
         larger = self._larger(job, need, now)
-        if larger is None or self._slack_s(job, lost_s, now) < 0:
+        if larger is None or not self._pays(job, lost_s, now):
             self.end_wait(job, now)
             return False
         why = f"overlapping agents reserve space for their tool calls, and its KV cache had only {running.tokens} tokens"
@@ -64,8 +64,8 @@ class ToolCallGrowth:
         awaited = self._waits.running_among(numbers)
         earlier = self._waits.agents.get(job)
         began_at = now if earlier is None else earlier.began_at
-        until = self._wait_until(job, awaited, began_at, self._slack_s(job, lost_s, now))
-        larger = self._larger(job, need, now) if now < until else None
+        until = self._wait_until(job, awaited, began_at)
+        larger = self._larger(job, need, now) if now < until and self._pays(job, lost_s, now) else None
         if larger is None:
             self.end_wait(job, now)
             return False
@@ -95,19 +95,19 @@ class ToolCallGrowth:
         self._sizer.demand[job.replica].record(need.likely, now)
         return need
 
-    def _wait_until(self, job: Job, awaited: frozenset[Job], began_at: float, slack_s: float) -> float:
+    def _wait_until(self, job: Job, awaited: frozenset[Job], began_at: float) -> float:
         """Return when a wait would have to end, or `began_at` if there should be none."""
         starts = [each.granted_at for each in awaited if each.granted_at is not None]
         if not starts or any(each.lease.priority < job.lease.priority for each in awaited):
             return began_at
-        step_s = self._expected.step_s(job.replica)
-        longest_s = max(FIRST_WAIT_S, self._sizer.demand[job.replica].waited_s)
+        step_s = self._step_s(job)
+        long_s = max(PLAIN_WAIT_S, LONG_STEPS * step_s)
+        limit_s = min(long_s, max(PLAIN_WAIT_S, self._sizer.demand[job.replica].waited_s))
         if job.deadline is not None:
-            longest_s = min(longest_s, DEADLINE_SHARE * job.deadline.timeout_s)
-        until = began_at + min(LONG_STEPS * step_s, longest_s, slack_s)
-        if max(starts) + step_s > until:  # it would probably be in vain
+            limit_s = min(limit_s, DEADLINE_SHARE * job.deadline.timeout_s)
+        if max(starts) + step_s > began_at + limit_s:  # it would probably be in vain
             return began_at
-        return min(until, min(starts) + LONG_STEPS * step_s)
+        return min(began_at + limit_s, min(starts) + long_s)
 
     def _larger(self, job: Job, need: CacheNeed, now: float) -> CacheNeed | None:
         """Return as much of a need as a restart could meet now."""
@@ -121,13 +121,17 @@ class ToolCallGrowth:
         """Return whether a job's model takes no further requests, which a larger cache could serve."""
         return self._dispatcher.is_draining or job.lease.residency.is_draining
 
-    def _slack_s(self, job: Job, lost_s: float, now: float) -> float:
-        """Return by how much a restart could be delayed, and still pay and meet the job's deadline. It is negative if not even now."""
-        step_s = self._expected.step_s(job.replica)
-        worth_s = max(HELD_STEPS * step_s, self._sizer.demand[job.replica].waited_s)
-        if job.deadline is not None:
-            worth_s = min(worth_s, job.deadline.at - now - step_s)
-        return worth_s - self._expected.load_s(job.replica) - lost_s
+    def _pays(self, job: Job, lost_s: float, now: float) -> bool:
+        """Return whether a restart costs less than held calls, and lets the job meet its deadline."""
+        step_s = self._step_s(job)
+        restart_s = self._expected.load_s(job.replica) + lost_s
+        if job.deadline is not None and now + restart_s + step_s > job.deadline.at:
+            return False
+        return restart_s <= max(HELD_STEPS * step_s, self._sizer.demand[job.replica].waited_s)
+
+    def _step_s(self, job: Job) -> float:
+        """Return how long an agent's request usually runs. Most of the model's requests may be much shorter."""
+        return max(self._expected.step_s(job.replica), self._sizer.demand[job.replica].agent_step_s)
 
 
 def _is_agent(job: Job) -> bool:
