@@ -42,7 +42,8 @@ def cluster(tmp_path_factory):
     """The worker "cpu" has 1 GB, and "gpu" has 4 cards of 2 GB and a model of its own."""
     folder = tmp_path_factory.mktemp("fit")
     own = write_tiny_gguf(folder / "own.gguf", blocks=4, trained=8192)
-    (folder / "cpu.toml").write_text(f'[presets."llama.cpp"]\nprogram = "{sys.executable}"\n')
+    no_jinja = '[models.no-jinja]\nsource = "hf:org/no-jinja/m.gguf"\npreset = "llama.cpp"\nargs = ["--no-jinja"]\n'
+    (folder / "cpu.toml").write_text(f'[presets."llama.cpp"]\nprogram = "{sys.executable}"\n{no_jinja}')
     (folder / "own.toml").write_text(f'[models.own]\nsource = "path:{own}"\n[presets.vllm]\nprogram = "{sys.executable}"\n')
     with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as hub, pytest.MonkeyPatch.context() as patch, managed_cluster(folder) as cluster:
         cluster.files = hub.files = {}
@@ -102,10 +103,13 @@ def test_a_model_that_cannot_call_tools_is_known_before_its_download(cluster, na
     assert ("tools" in shown, "cannot" in shown) == (True, lacks_tools)
 
 
-def test_nothing_is_said_of_the_tools_of_a_file_without_a_template(cluster):
-    cluster.files["bare/m.gguf"] = write_tiny_gguf(cluster.folder / "tools.gguf", chat_template="").read_bytes()
+def test_nothing_is_said_of_tools_if_the_template_is_unknown(cluster):
+    for name, template in (("bare", ""), ("no-jinja", QWEN_TEMPLATE)):
+        cluster.files[f"{name}/m.gguf"] = write_tiny_gguf(cluster.folder / "tools.gguf", chat_template=template).read_bytes()
     add(cluster, "bare", source="hf:org/bare/m.gguf")
-    assert "tools" not in cluster.roost("models", "show", "bare")
+    for name in ("bare", "no-jinja"):
+        fit = fits(cluster, name, "cpu")["cpu"]
+        assert (fit.has_tools, fit.lacks_tools) == (False, False)
 
 
 def test_an_entrys_own_template_decides_whether_a_file_on_the_hub_can_call_tools(cluster):

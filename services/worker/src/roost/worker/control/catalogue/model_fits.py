@@ -20,6 +20,7 @@ from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Stage
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
+from roost.worker.engines.server_flags import has_flag
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.hub_models import has_family
@@ -200,6 +201,8 @@ def _lacks_file(recipe: ModelRecipe) -> bool:
 
 
 def _knows_tools(recipe: ModelRecipe) -> bool:
+    if has_flag(recipe.entry.args, "--config", "--no-jinja"):
+        return False
     if has_family(recipe.entry):
         return recipe.facts.model is not None
     return recipe.facts.file is not None and recipe.facts.file.template_has_tools
