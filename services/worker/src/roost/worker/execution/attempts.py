@@ -197,7 +197,8 @@ class RequestAttempts:
     def _grant(self, run: AdmittedRequest) -> None:
         """Start the clock of the request's prefill."""
         now = self._clock()
-        run.progress.granted(now, run.job.lease.residency.ready_at)
+        residency = run.job.lease.residency
+        run.progress.granted(now, residency.load_started_at, residency.ready_at)
         self._core.work.restart(run.job, now)
 
     # --- what follows an attempt ---

@@ -35,7 +35,7 @@ class RequestProgress:
         self._reported_tokens = -1
         self._prefilled, self._prefill_total = 0, 0
         self._accepted_at = 0.0
-        self._ready_at = 0.0
+        self._load_s = 0.0
         self._granted_at: float | None = None
         self._decoding_at: float | None = None  # the first token, even if it was held back
         self._first_at: float | None = None
@@ -45,17 +45,21 @@ class RequestProgress:
         """Record that the request was queued. `resumed_from` is the number of tokens that the caller already has."""
         self.job = job
         self.tokens = self._resumed_from = resumed_from
-        self._accepted_at = self._ready_at = job.accepted_at
+        self._accepted_at = job.accepted_at
 
     @property
     def is_granted(self) -> bool:
         """Whether the request has left the queue: it has an execution slot and its model is loaded."""
         return self._granted_at is not None
 
-    def granted(self, now: float, ready_at: float) -> None:
-        """Record that the request got a slot. `ready_at` is when its model became ready, possibly before the request arrived."""
+    def granted(self, now: float, load_started_at: float, ready_at: float) -> None:
+        """Record that the request got a slot. Its model's latest load may have ended before the request arrived.
+
+        If the request has had a slot before, it has mostly waited for other requests since. Then only a restart itself counts as a load.
+        """
+        began_at = self._accepted_at if self._granted_at is None else max(self._granted_at, load_started_at)
+        self._load_s += max(0.0, min(now, ready_at) - began_at)
         self._granted_at = now
-        self._ready_at = min(now, max(self._accepted_at, ready_at))
 
     def prefill_progress(self, done: int, total: int) -> None:
         """Record that the prefill has processed `done` of its `total` tokens."""
@@ -132,8 +136,8 @@ class RequestProgress:
         elif self.reported_prefill_s and first_at == last_at:  # it came in one piece, so only its server knows when decoding began
             first_at = min(last_at, granted_at + self.reported_prefill_s)
         return PhaseTimes(
-            queued_s=granted_at - self._ready_at,
-            load_s=self._ready_at - self._accepted_at,
+            queued_s=max(0.0, granted_at - self._accepted_at - self._load_s),
+            load_s=self._load_s,
             prefill_s=first_at - granted_at,
             decode_s=last_at - first_at,
         )

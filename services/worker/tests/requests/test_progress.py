@@ -1,0 +1,18 @@
+"""The phases of a request that goes back to the queue before its first token."""
+
+from types import SimpleNamespace
+
+from roost.worker.requests.progress import RequestProgress
+
+
+def test_a_wait_for_other_requests_counts_as_queued_and_only_the_restart_as_a_load():
+    progress, job = RequestProgress(), SimpleNamespace(accepted_at=100.0, granted_at=104.0)
+    progress.accepted(job, 0)
+    progress.granted(104.0, load_started_at=101.0, ready_at=104.0)
+    job.granted_at = None
+    waiting = progress.times(124.0)
+    assert (progress.running_status(124.0), waiting.queued_s, waiting.load_s, waiting.prefill_s) == (None, 20, 4, 0)
+    job.granted_at = 131.0
+    progress.granted(131.0, load_started_at=129.0, ready_at=131.0)
+    times = progress.times(132.0)
+    assert (times.queued_s, times.load_s, times.prefill_s) == (25, 6, 1)
