@@ -130,6 +130,19 @@ def test_agents_whose_steps_are_much_longer_than_the_models_usual_requests_soon_
     assert world.running("m").tokens >= 4 * TURN
 
 
+@pytest.mark.parametrize(("long_steps", "idle_s"), [(1, 0), (2, 3600)])
+def test_long_steps_of_the_past_keep_no_agent_from_waiting(long_steps, idle_s):
+    world = warm_world()
+    for _ in range(long_steps):
+        world.ask("m", PROMPT, has_tools=True, lasts_s=120)
+    for _ in range(30):
+        world.ask("m", 100)
+    world.wait(idle_s)
+    agents = calling(world, 3)
+    world.wait(30)
+    assert [(each.result, each.is_held) for each in agents] == [("ok", False)] * 3
+
+
 def test_agents_that_wait_for_a_call_take_no_slot_and_no_service_time():
     world = warm_world(2 * RAM_32_GB, others="a")
     world.ask("a", 100)

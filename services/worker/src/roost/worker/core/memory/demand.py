@@ -30,11 +30,11 @@ class RecentDemand:
         self.outgrown_tokens = 0  # the context that has cut a response short since then
         self.peer_tokens = 0  # the largest cache of its model's replicas on other workers, as known before its load
         self.sized_tokens = 0  # the paged cache that it has last grown or shrunk to
-        self.agent_step_s = 0.0  # how long its agents' latest requests have run
         self._longest_wait_s = 0.0
         self._needs: list[_PastNeed] = []  # each is later and smaller than the one before
         self._agent_need = NO_NEED
         self._agent_at = 0.0
+        self._agent_steps_s: tuple[float, ...] = ()  # the latest two
 
     def record(self, tokens: int, now: float) -> None:
         """Record that a request, or several that overlapped, needed `tokens`."""
@@ -43,7 +43,7 @@ class RecentDemand:
 
     def record_agent(self, need: CacheNeed, run_s: float, now: float) -> None:
         """Record the need and the duration of a request that was planned with space for a tool call."""
-        self.agent_step_s = (self.agent_step_s + run_s) / 2 if self.agent_step_s else run_s
+        self._agent_steps_s = (*self._agent_steps_s[-1:], run_s)
         self._agent_need = CacheNeed(likely=need.likely, spare=need.spare)
         self._agent_at = now
 
@@ -73,6 +73,11 @@ class RecentDemand:
     def agent_need(self, now: float, restart_s: float) -> CacheNeed:
         """Return the need of the latest agent's request, unless it has faded."""
         return NO_NEED if _has_expired(self._agent_at, now, restart_s) else self._agent_need
+
+    def agent_step_s(self, now: float) -> float:
+        """Return how long its agents' requests have run lately, or 0. One long request among short ones does not count."""
+        step_s = min(self._agent_steps_s, default=0.0)
+        return step_s if now - self._agent_at <= MIN_LATEST_S + 2 * step_s else 0.0
 
 
 def _has_expired(at: float, now: float, restart_s: float) -> bool:

@@ -64,7 +64,7 @@ class ToolCallGrowth:
         awaited = self._waits.running_among(numbers)
         earlier = self._waits.agents.get(job)
         began_at = now if earlier is None else earlier.began_at
-        until = self._wait_until(job, awaited, began_at)
+        until = self._wait_until(job, awaited, began_at, now)
         larger = self._larger(job, need, now) if now < until and self._pays(job, lost_s, now) else None
         if larger is None:
             self.end_wait(job, now)
@@ -95,12 +95,12 @@ class ToolCallGrowth:
         self._sizer.demand[job.replica].record(need.likely, now)
         return need
 
-    def _wait_until(self, job: Job, awaited: frozenset[Job], began_at: float) -> float:
+    def _wait_until(self, job: Job, awaited: frozenset[Job], began_at: float, now: float) -> float:
         """Return when a wait would have to end, or `began_at` if there should be none."""
         starts = [each.granted_at for each in awaited if each.granted_at is not None]
         if not starts or any(each.lease.priority < job.lease.priority for each in awaited):
             return began_at
-        step_s = self._step_s(job)
+        step_s = self._step_s(job, now)
         long_s = max(PLAIN_WAIT_S, LONG_STEPS * step_s)
         limit_s = min(long_s, max(PLAIN_WAIT_S, self._sizer.demand[job.replica].waited_s))
         if job.deadline is not None:
@@ -123,15 +123,15 @@ class ToolCallGrowth:
 
     def _pays(self, job: Job, lost_s: float, now: float) -> bool:
         """Return whether a restart costs less than held calls, and lets the job meet its deadline."""
-        step_s = self._step_s(job)
+        step_s = self._step_s(job, now)
         restart_s = self._expected.load_s(job.replica) + lost_s
         if job.deadline is not None and now + restart_s + step_s > job.deadline.at:
             return False
         return restart_s <= max(HELD_STEPS * step_s, self._sizer.demand[job.replica].waited_s)
 
-    def _step_s(self, job: Job) -> float:
+    def _step_s(self, job: Job, now: float) -> float:
         """Return how long an agent's request usually runs. Most of the model's requests may be much shorter."""
-        return max(self._expected.step_s(job.replica), self._sizer.demand[job.replica].agent_step_s)
+        return max(self._expected.step_s(job.replica), self._sizer.demand[job.replica].agent_step_s(now))
 
 
 def _is_agent(job: Job) -> bool:
