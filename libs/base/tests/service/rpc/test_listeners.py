@@ -356,6 +356,12 @@ class RawClient:
             self.send()
         raise ConnectionResetError
 
+    def read_to_end(self) -> None:
+        """Raise ConnectionError once the server has closed the connection."""
+        while self._socket.recv(65536):
+            pass
+        raise ConnectionResetError
+
     def close(self) -> None:
         self._socket.close()
 
@@ -407,21 +413,22 @@ async def test_an_unknown_compression_is_rejected_with_the_supported_ones(raw_cl
         assert status[b"grpc-status"] == b"13"  # whatever its own protocol says
 
 
-async def test_rapid_stream_resets_close_the_senders_connection(raw_client: BidiCall[int], front: Front) -> None:
-    def bidi(client: RawClient) -> int:
-        for number in range(1_000 if front == "native" else 50):
-            begun = [client.ask("ServerLive") for _ in range(50)]
-            try:
+async def test_rapid_stream_resets_close_the_senders_connection(raw_client: BidiCall[bool], front: Front) -> None:
+    def is_cut(client: RawClient) -> bool:
+        try:
+            for _ in range(1_000 if front == "native" else 50):
+                begun = [client.ask("ServerLive") for _ in range(50)]
                 client.send()
                 for stream in begun:
                     client.h2.reset_stream(stream, ngh2.ErrorCode.CANCEL)
                 client.send()
-            except OSError:
-                return number
-        return 0
+            if front == "native":  # the sockets' buffers can hold all the frames, so the server may not have read them yet
+                client.read_to_end()
+        except ConnectionError:
+            return True
+        return False
 
-    cut_after = await raw_client(bidi)
-    assert cut_after or front == "grpc"
+    assert await raw_client(is_cut) or front == "grpc"
 
 
 @pytest.mark.theory
