@@ -24,6 +24,7 @@ from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events
 from roost.worker.core.cache.residency import Residency
 from roost.worker.engines.slots import calls, saving
+from roost.worker.engines.slots.leases import Slot
 from roost.worker.kvcache import admission
 from roost.worker.kvcache.table import SlotTable
 from roost.worker.recipes import options
@@ -198,6 +199,22 @@ async def test_a_response_that_is_made_from_a_stream_is_the_servers_own(tmp_path
         monkeypatch.setattr(admission, "SHORT_TOKENS", 0)
         await ask(*REQUESTS[-1])
         assert [await ask(*request) for request in requests] == own
+
+
+async def test_a_pause_before_the_servers_first_count_logs_no_size(tmp_path, monkeypatch):
+    def pause_at_once(slot, interrupt):
+        watch(slot, interrupt)
+        monkeypatch.setattr(Slot, "watch", watch)
+        asyncio.get_running_loop().call_soon(interrupt)
+
+    watch = Slot.watch
+    monkeypatch.setattr(Slot, "watch", pause_at_once)
+    pause_every(monkeypatch, 40, is_forced=True)
+    async with serving(tmp_path) as running:
+        with capture_logs() as logs:
+            _, completed = await post(running, COMPLETIONS, prompt=words(50), max_tokens=60, temperature=0, stream=True)
+    sizes = [line.get("context_tokens") for line in events_named(logs, "response_paused")]
+    assert (sizes, completed.completion_tokens) == ([None, completed.prompt_tokens + 40], 60)
 
 
 @pytest.mark.parametrize("is_stream", [False, True])

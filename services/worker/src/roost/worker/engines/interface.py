@@ -117,8 +117,8 @@ class KvCache:
 class Paused:
     """The last event of a call whose response is not complete. Start the request again, on any server of the model, with `Resume.paused`.
 
-    `shortage` is set if the KV cache cannot hold the request now. Otherwise its call has ended, with `tokens` of prompt and output.
-    `response` and `parser` are its state so far.
+    `shortage` is set if the KV cache cannot hold the request now. Otherwise its call has ended, with `tokens` of prompt and output,
+    or 0 if the server had not counted them yet. `response` and `parser` are its state so far.
     """
 
     shortage: Shortage | None = None

@@ -212,7 +212,8 @@ class RequestAttempts:
         if shortage is None:
             why = _cause(job, paused)
             self._metrics.kv_cache.paused(job.model)
-            log.info("response_paused", model=job.model, request_id=run.request.request_id, context_tokens=paused.tokens, why=why)
+            size = {"context_tokens": paused.tokens} if paused.tokens else {}  # unknown until the server's first event
+            log.info("response_paused", model=job.model, request_id=run.request.request_id, why=why, **size)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
         elif shortage is AFTER_RESTART:
             self._resizer.wait_for_restart(job, now)
