@@ -112,7 +112,7 @@ def test_plain_output_prints_only_changes_and_is_rate_limited() -> None:
     screen = PlainScreen(Console(file=out, width=200))
     for at, requests in ((0.0, 1), (1.0, 2), (4.0, 2), (9.0, 2)):
         screen.show(state_with(requests), at)
-    assert [line.split("·")[1].strip() for line in out.getvalue().splitlines()] == ["1 requests", "2 requests"]
+    assert [line.split("·")[1].strip() for line in out.getvalue().splitlines()] == ["1 request", "2 requests"]
 
 
 @pytest.mark.parametrize(("size", "text"), [(0, "-"), (512, "512 B"), (253_113_024, "253.1 MB"), (13_480_000_000, "13.5 GB")])

@@ -14,6 +14,7 @@ from roost.cli.output.tables import (
     model_list,
     pools_table,
     queued_total,
+    requests_text,
     residents_text,
     size_text,
     tiers_table,
@@ -42,8 +43,7 @@ def why_not_serving(state: ClusterState) -> str:
 
 def machine_view(state: ClusterState) -> Group:
     """Render the totals, the loaded models and their memory and, where applicable, tables of GPU memory and of stored models."""
-    totals = f"{state.total_requests} requests · model cache hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts"
-    parts: list[RenderableType] = [Text(f"{totals} · queue {queued_total(state)}{gpu_total_text(state)}")]
+    parts: list[RenderableType] = [Text(f"{requests_text(state)} · queue {queued_total(state)}{gpu_total_text(state)}")]
     if problem := why_not_serving(state):
         parts.append(Text(problem, style="red"))
     for worker in state.workers:

@@ -133,11 +133,23 @@ def queued_total(state: ClusterState) -> int:
     return state.total_queue_depth + sum(each.queued for each in state.models)
 
 
+def count_text(count: int, noun: str) -> str:
+    """Format a count with a noun whose plural ends in "s"."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def requests_text(state: ClusterState) -> str:
+    """Format the requests so far, and how many of them found their model loaded."""
+    requests = count_text(state.total_requests, "request")
+    cold_starts = count_text(state.cold_starts, "cold start")
+    return f"{requests} · model cache hit rate {state.cache_hit_rate:.1%} · {cold_starts}"
+
+
 def totals_line(state: ClusterState) -> str:
     """Summarize the cluster in one line."""
     return (
-        f"{state.active_workers} active of {len(state.workers)} workers · {state.total_requests} requests · "
-        f"model cache hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts · {state.joins} joins · "
+        f"{state.active_workers} active of {count_text(len(state.workers), 'worker')} · "
+        f"{requests_text(state)} · {count_text(state.joins, 'join')} · "
         f"queue {queued_total(state)}{gpu_total_text(state)} · policy {state.policy or '-'}"
     )
 
