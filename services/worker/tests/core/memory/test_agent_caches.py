@@ -117,27 +117,29 @@ def test_agents_that_always_overlap_get_the_free_ram_and_have_no_call_held(set_u
     assert len(world.loads) - loads <= 2
 
 
-@pytest.mark.parametrize("lasts_s", [25, 100])
-def test_agents_whose_steps_are_much_longer_than_the_models_usual_requests_soon_get_their_cache(lasts_s):
+@pytest.mark.parametrize(("first_lasts_s", "lasts_s"), [(25, 25), (100, 100), (20, 100)])
+def test_agents_whose_steps_are_much_longer_than_the_models_usual_requests_soon_get_their_cache(first_lasts_s, lasts_s):
     world = warm_world()
     latest = {}
     for tick in range(6 * lasts_s):
         world.core.times.served("m", 1.0)
         for agent in range(min(4, 1 + 4 * tick // lasts_s)):
             if agent not in latest or latest[agent].result:
-                [latest[agent]] = calling(world, lasts_s=lasts_s)
+                [latest[agent]] = calling(world, lasts_s=lasts_s if agent else first_lasts_s)
         world.wait(1)
     assert world.running("m").tokens >= 4 * TURN
 
 
-@pytest.mark.parametrize(("long_steps", "idle_s"), [(1, 0), (2, 3600)])
-def test_long_steps_of_the_past_keep_no_agent_from_waiting(long_steps, idle_s):
+@pytest.mark.parametrize(("long_steps", "idle_s", "short_steps"), [(1, 0, 0), (2, 3600, 0), (2, 3600, 1), (2, 0, 7)])
+def test_long_steps_of_the_past_keep_no_agent_from_waiting(long_steps, idle_s, short_steps):
     world = warm_world()
     for _ in range(long_steps):
         world.ask("m", PROMPT, has_tools=True, lasts_s=120)
     for _ in range(30):
         world.ask("m", 100)
     world.wait(idle_s)
+    for _ in range(short_steps):
+        world.ask("m", PROMPT, has_tools=True)
     agents = calling(world, 3)
     world.wait(30)
     assert [(each.result, each.is_held) for each in agents] == [("ok", False)] * 3

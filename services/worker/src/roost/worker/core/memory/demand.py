@@ -13,6 +13,7 @@ MIN_FADE_S: Final = 10.0
 LATEST_RESTARTS: Final = 30
 MIN_LATEST_S: Final = 60.0
 MAX_NEEDS: Final = 32
+MAX_STEPS: Final = 8  # of agents; short steps end more often, so a few latest ones would hide the long ones
 NEXT_TURN_SHARE: Final = 0.25  # by which a conversation is expected to grow
 
 
@@ -34,7 +35,7 @@ class RecentDemand:
         self._needs: list[_PastNeed] = []  # each is later and smaller than the one before
         self._agent_need = NO_NEED
         self._agent_at = 0.0
-        self._agent_steps_s: tuple[float, ...] = ()  # the latest two
+        self._agent_steps_s: tuple[float, ...] = ()
 
     def record(self, tokens: int, now: float) -> None:
         """Record that a request, or several that overlapped, needed `tokens`."""
@@ -43,7 +44,10 @@ class RecentDemand:
 
     def record_agent(self, need: CacheNeed, run_s: float, now: float) -> None:
         """Record the need and the duration of a request that was planned with space for a tool call."""
-        self._agent_steps_s = (*self._agent_steps_s[-1:], run_s)
+        steps_s = self._agent_steps_s
+        if self._have_agents_left(max(steps_s, default=0.0), now - run_s):
+            steps_s = ()
+        self._agent_steps_s = (*steps_s, run_s)[-MAX_STEPS:]
         self._agent_need = CacheNeed(likely=need.likely, spare=need.spare)
         self._agent_at = now
 
@@ -75,9 +79,13 @@ class RecentDemand:
         return NO_NEED if _has_expired(self._agent_at, now, restart_s) else self._agent_need
 
     def agent_step_s(self, now: float) -> float:
-        """Return how long its agents' requests have run lately, or 0. One long request among short ones does not count."""
-        step_s = min(self._agent_steps_s, default=0.0)
-        return step_s if now - self._agent_at <= MIN_LATEST_S + 2 * step_s else 0.0
+        """Return how long its agents' longer requests have run lately, or 0. One long request among short ones does not count."""
+        longest_two = sorted(self._agent_steps_s)[-2:]
+        step_s = min(longest_two, default=0.0)
+        return 0.0 if self._have_agents_left(step_s, now) else step_s
+
+    def _have_agents_left(self, step_s: float, now: float) -> bool:
+        return now - self._agent_at > MIN_LATEST_S + 2 * step_s
 
 
 def _has_expired(at: float, now: float, restart_s: float) -> bool:
