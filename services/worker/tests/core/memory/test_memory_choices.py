@@ -4,6 +4,7 @@ import pytest
 from memory_world import LEAST, LIMIT, LOAD_S, MemoryWorld
 
 from roost.worker.core.memory.options import CacheNeed
+from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.memory.resizer import GpuPressure
 
 
@@ -144,3 +145,22 @@ def test_a_restart_for_an_estimate_that_gained_nothing_does_not_rule_out_a_requi
     job.outgrown_tokens = world.running("m").tokens
     assert not world.core.resizer.grow(job, CacheNeed(likely=20_000), world.now)
     assert world.core.resizer.grow(job, CacheNeed(required=20_000), world.now)
+
+
+@pytest.mark.parametrize(("room", "lacks_memory"), [(11_000, False), (14_000, False), (9000, True)])
+def test_a_request_that_gives_way_lacks_memory_only_if_no_restart_can_hold_the_others(room, lacks_memory):
+    def give_way(job, tokens, now):
+        is_queued = ModelResizer.give_way(resizer, job, tokens, now)
+        if is_queued:
+            answers.add(resizer.lacks_memory(job, 0, now))
+        return is_queued
+
+    world = MemoryWorld({"m": 10_000}, ram=10_000 + room)
+    world.ask("m", 100)
+    resizer, answers = world.core.resizer, set()
+    resizer.give_way = give_way
+    requests = [world.send("m", 500, output=3000, lasts_s=lasts_s) for lasts_s in (10, 11)]
+    world.wait(1)
+    requests.append(world.send("m", 5000, output=200))
+    world.wait(100)
+    assert ([each.result for each in requests], answers) == (["ok"] * 3, {lacks_memory})

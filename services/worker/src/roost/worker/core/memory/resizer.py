@@ -130,12 +130,13 @@ class ModelResizer:
         return self._fits_free_memory(job.replica, need, now) and self.can_grow(job, need, now)
 
     def lacks_memory(self, job: Job, tokens: int, now: float) -> bool:
-        """Return whether too little memory is free to give a job's model a larger cache: of `tokens`, or with 0 of its recent need."""
+        """Return whether too little memory is free to give a job's model a larger cache: of `tokens`, or with 0 for the waiting jobs."""
+        residency = job.lease.residency
         options = self._sizer.options_of(job.replica)
-        if options is None:
+        if options is None or residency.is_growing or residency.stage is not Stage.READY:  # it waits for a restart, not for memory
             return False
-        tokens = tokens or self._sizer.recent_tokens(job.replica, now)
-        wanted = min(max(tokens, _tokens_of(job.lease.residency) + 1), options.sizes.most)
+        tokens = tokens or self._waits.awaited_tokens(job.replica)
+        wanted = min(max(tokens, _tokens_of(residency) + 1), options.sizes.most)
         choice = self._sizer.for_restart(job.replica, options, CacheNeed(likely=wanted), now)
         return choice.option.tokens < wanted or bool(choice.shrunk)
 

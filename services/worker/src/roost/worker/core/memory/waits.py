@@ -61,6 +61,10 @@ class CacheWaits:
         """Return whether a job waits for the model's cache."""
         return any(job.replica == model for job in self.waiting)
 
+    def awaited_tokens(self, model: str) -> int:
+        """Return the cache that would hold any job that waits for the model's, beside those that kept it out."""
+        return max((job.crowded_need.likely for job in self.waiting if job.replica == model), default=0)
+
     def need_of_agents(self, job: Job) -> CacheNeed:
         """Return the cache for which agents wait on a job's replica."""
         need = NO_NEED
