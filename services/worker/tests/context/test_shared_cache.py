@@ -23,6 +23,7 @@ from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events
 from roost.worker.core.cache.residency import Residency
+from roost.worker.engines.server_request import ServerRequest
 from roost.worker.engines.slots import calls, saving
 from roost.worker.engines.slots.leases import Slot
 from roost.worker.kvcache import admission
@@ -215,6 +216,27 @@ async def test_a_pause_before_the_servers_first_count_logs_no_size(tmp_path, mon
             _, completed = await post(running, COMPLETIONS, prompt=words(50), max_tokens=60, temperature=0, stream=True)
     sizes = [line.get("context_tokens") for line in events_named(logs, "response_paused")]
     assert (sizes, completed.completion_tokens) == ([None, completed.prompt_tokens + 40], 60)
+
+
+async def test_a_restart_that_pauses_a_prefill_counts_as_a_load(tmp_path, monkeypatch):
+    def never_end_the_prefill(request, call):
+        monkeypatch.setattr(ServerRequest, "attach", attach)
+        attach(request, call)
+        call.exchange.close()
+        is_in_prefill.set()
+
+    monkeypatch.setattr(options, "MAX_START_TOKENS", 4096)
+    attach, is_in_prefill = ServerRequest.attach, asyncio.Event()
+    async with serving(tmp_path, trained=16_384) as running:
+        await running.runtime.load("m")
+        monkeypatch.setattr(ServerRequest, "attach", never_end_the_prefill)
+        paused = asyncio.create_task(post(running, COMPLETIONS, prompt=words(50), max_tokens=600, ignore_eos=True, stream=True))
+        await is_in_prefill.wait()
+        await post(running, COMPLETIONS, prompt=words(5000), max_tokens=2, stream=True)
+        _, completed = await paused
+        residency = running.runtime.core.cache.get("m")
+    assert completed.completion_tokens == 600
+    assert completed.times.load_s == pytest.approx(residency.ready_at - residency.load_started_at)
 
 
 @pytest.mark.parametrize("is_stream", [False, True])

@@ -16,3 +16,14 @@ def test_a_wait_for_other_requests_counts_as_queued_and_only_the_restart_as_a_lo
     progress.granted(131.0, load_started_at=129.0, ready_at=131.0)
     times = progress.times(132.0)
     assert (times.queued_s, times.load_s, times.prefill_s) == (25, 6, 1)
+
+
+def test_a_paused_prefill_counts_as_prefill_and_its_wait_does_not():
+    progress, job = RequestProgress(), SimpleNamespace(accepted_at=100.0, granted_at=101.0)
+    progress.accepted(job, 0)
+    progress.granted(101.0, load_started_at=0.0, ready_at=1.0)
+    progress.prefill_paused(111.0)
+    job.granted_at = 120.0
+    progress.granted(120.0, load_started_at=116.0, ready_at=120.0)
+    times = progress.times(122.0)
+    assert (times.queued_s, times.load_s, times.prefill_s) == (6, 4, 12)

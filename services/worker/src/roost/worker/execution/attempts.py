@@ -92,6 +92,10 @@ def _cause(job: Job, paused: Paused) -> str:
     return "another request needs a larger KV cache" if job.lease.residency.is_growing else "the KV cache is full"
 
 
+def _is_before_output(paused: Paused | None) -> bool:
+    return paused is not None and paused.response is not None and not paused.response.has_begun
+
+
 class RequestAttempts:
     """Runs each granted request until its response is complete."""
 
@@ -169,7 +173,7 @@ class RequestAttempts:
                 await (self._wait_in_queue(run) if paused is None else self._wait_for_cache(run, paused))
                 model = await self._ready_model(run)
                 self._check_same_model(run, loaded, difference(fingerprint, model.fingerprint))
-                if not job.has_output:
+                if not job.has_output or _is_before_output(paused):
                     self._grant(run)
         self._resizer.record_use(job, progress.prompt_tokens + progress.completion_tokens, self._clock())
 
@@ -215,6 +219,8 @@ class RequestAttempts:
             size = {"context_tokens": paused.tokens} if paused.tokens else {}  # unknown until the server's first event
             log.info("response_paused", model=job.model, request_id=run.request.request_id, why=why, **size)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
+            if run.is_queued and _is_before_output(paused):
+                run.progress.prefill_paused(now)
         elif shortage is AFTER_RESTART:
             self._resizer.wait_for_restart(job, now)
             run.is_queued = True

@@ -36,6 +36,7 @@ class RequestProgress:
         self._prefilled, self._prefill_total = 0, 0
         self._accepted_at = 0.0
         self._load_s = 0.0
+        self._earlier_prefill_s = 0.0  # before it went back to the queue
         self._granted_at: float | None = None
         self._decoding_at: float | None = None  # the first token, even if it was held back
         self._first_at: float | None = None
@@ -64,6 +65,11 @@ class RequestProgress:
     def prefill_progress(self, done: int, total: int) -> None:
         """Record that the prefill has processed `done` of its `total` tokens."""
         self._prefilled, self._prefill_total = done, total
+
+    def prefill_paused(self, now: float) -> None:
+        """Record that the request has gone back to the queue in the middle of its prefill."""
+        if self._granted_at is not None:
+            self._earlier_prefill_s += now - self._granted_at
 
     def prefill_done(self, event: PrefillDone) -> None:
         """Record the engine's report that the request's prefill has finished."""
@@ -136,8 +142,8 @@ class RequestProgress:
         elif self.reported_prefill_s and first_at == last_at:  # it came in one piece, so only its server knows when decoding began
             first_at = min(last_at, granted_at + self.reported_prefill_s)
         return PhaseTimes(
-            queued_s=max(0.0, granted_at - self._accepted_at - self._load_s),
+            queued_s=max(0.0, granted_at - self._accepted_at - self._load_s - self._earlier_prefill_s),
             load_s=self._load_s,
-            prefill_s=first_at - granted_at,
+            prefill_s=self._earlier_prefill_s + first_at - granted_at,
             decode_s=last_at - first_at,
         )
