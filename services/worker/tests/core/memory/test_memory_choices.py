@@ -4,8 +4,7 @@ import pytest
 from memory_world import LEAST, LIMIT, LOAD_S, MemoryWorld
 
 from roost.worker.core.memory.options import CacheNeed
-from roost.worker.core.memory.resizer import ModelResizer
-from roost.worker.core.memory.resizer import GpuPressure
+from roost.worker.core.memory.resizer import GpuPressure, ModelResizer
 
 
 def loaded(world):
