@@ -130,7 +130,7 @@ def test_agents_whose_steps_are_much_longer_than_the_models_usual_requests_soon_
     assert world.running("m").tokens >= 4 * TURN
 
 
-@pytest.mark.parametrize(("long_steps", "idle_s", "short_steps"), [(1, 0, 0), (2, 3600, 0), (2, 3600, 1), (2, 0, 7)])
+@pytest.mark.parametrize(("long_steps", "idle_s", "short_steps"), [(1, 0, 0), (2, 3600, 0), (2, 3600, 1), (2, 0, 2)])
 def test_long_steps_of_the_past_keep_no_agent_from_waiting(long_steps, idle_s, short_steps):
     world = warm_world()
     for _ in range(long_steps):

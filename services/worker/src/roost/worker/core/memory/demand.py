@@ -84,6 +84,10 @@ class RecentDemand:
         step_s = min(longest_two, default=0.0)
         return 0.0 if self._have_agents_left(step_s, now) else step_s
 
+    def latest_agent_step_s(self, now: float) -> float:
+        """Like `agent_step_s`, but no longer than the latest two requests."""
+        return min(self.agent_step_s(now), max(self._agent_steps_s[-2:], default=0.0))
+
     def _have_agents_left(self, step_s: float, now: float) -> bool:
         return now - self._agent_at > MIN_LATEST_S + 2 * step_s
 

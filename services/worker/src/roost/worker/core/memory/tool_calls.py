@@ -100,12 +100,13 @@ class ToolCallGrowth:
         starts = [each.granted_at for each in awaited if each.granted_at is not None]
         if not starts or any(each.lease.priority < job.lease.priority for each in awaited):
             return began_at
-        step_s = self._step_s(job, now)
-        long_s = max(PLAIN_WAIT_S, LONG_STEPS * step_s)
-        limit_s = min(long_s, max(PLAIN_WAIT_S, self._sizer.demand[job.replica].waited_s))
+        demand = self._sizer.demand[job.replica]
+        long_s = max(PLAIN_WAIT_S, LONG_STEPS * self._step_s(job, now))
+        limit_s = min(long_s, max(PLAIN_WAIT_S, demand.waited_s))
         if job.deadline is not None:
             limit_s = min(limit_s, DEADLINE_SHARE * job.deadline.timeout_s)
-        if max(starts) + step_s > began_at + limit_s:  # it would probably be in vain
+        likely_s = max(self._expected.step_s(job.replica), demand.latest_agent_step_s(now))
+        if max(starts) + likely_s > began_at + limit_s:  # it would probably be in vain
             return began_at
         return min(began_at + limit_s, min(starts) + long_s)
 
