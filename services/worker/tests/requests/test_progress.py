@@ -18,12 +18,24 @@ def test_a_wait_for_other_requests_counts_as_queued_and_only_the_restart_as_a_lo
     assert (times.queued_s, times.load_s, times.prefill_s) == (25, 6, 1)
 
 
-def test_a_paused_prefill_counts_as_prefill_and_its_wait_does_not():
+def paused_in_prefill():
     progress, job = RequestProgress(), SimpleNamespace(accepted_at=100.0, granted_at=101.0)
     progress.accepted(job, 0)
     progress.granted(101.0, load_started_at=0.0, ready_at=1.0)
     progress.prefill_paused(111.0)
     job.granted_at = 120.0
     progress.granted(120.0, load_started_at=116.0, ready_at=120.0)
-    times = progress.times(122.0)
+    return progress
+
+
+def test_the_servers_prefill_time_includes_the_part_before_a_pause():
+    progress = paused_in_prefill()
+    progress.reported_prefill_s = 12.0
+    progress.token(127.0, 500)
+    times = progress.times(127.0)
+    assert (times.prefill_s, times.decode_s) == (12, 5)
+
+
+def test_a_paused_prefill_counts_as_prefill_and_its_wait_does_not():
+    times = paused_in_prefill().times(122.0)
     assert (times.queued_s, times.load_s, times.prefill_s) == (6, 4, 12)

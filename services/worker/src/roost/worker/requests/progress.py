@@ -140,7 +140,8 @@ class RequestProgress:
         if self._decoding_at is not None and self._decoding_at >= granted_at:
             first_at = self._decoding_at
         elif self.reported_prefill_s and first_at == last_at:  # it came in one piece, so only its server knows when decoding began
-            first_at = min(last_at, granted_at + self.reported_prefill_s)
+            prefill_left_s = max(0.0, self.reported_prefill_s - self._earlier_prefill_s)
+            first_at = min(last_at, granted_at + prefill_left_s)
         return PhaseTimes(
             queued_s=max(0.0, granted_at - self._accepted_at - self._load_s - self._earlier_prefill_s),
             load_s=self._load_s,
