@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, aclosing, suppress
-from typing import BinaryIO, Final
+from typing import Final
 
 import grpc
 from zlib_ng import zlib_ng
@@ -145,8 +145,9 @@ class ConversationTransfer:
                     piece = (await anext(parts, Part())).piece
                 if not piece:
                     break
-                # The thread gets its own descriptor, because a cancellation does not stop it.
-                checksum = await asyncio.to_thread(_append, os.fdopen(os.dup(file), "ab"), piece, checksum)
+                # A cancellation does not stop a thread, so it gets its own descriptor. It must run in any case, to close that.
+                appended = asyncio.get_running_loop().run_in_executor(None, _append, os.dup(file), piece, checksum)
+                checksum = await asyncio.shield(appended)
                 written += len(piece)
         finally:
             now = time.monotonic()
@@ -259,9 +260,9 @@ def models_served_by(report: state_pb2.WorkerLoadReport) -> set[str]:
     return names - {each.name for each in report.failing}
 
 
-def _append(file: BinaryIO, piece: bytes, checksum: int) -> int:
+def _append(descriptor: int, piece: bytes, checksum: int) -> int:
     """Write a piece, close the file, and return the new CRC-32. Blocking."""
-    with file:
+    with os.fdopen(descriptor, "ab") as file:
         file.write(piece)
     return zlib_ng.crc32(piece, checksum)
 
