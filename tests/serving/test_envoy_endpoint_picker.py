@@ -15,6 +15,7 @@ import httpx
 import openai
 import pytest
 from client_examples import example, install
+from foreground import eventually
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, await_port, clean_environment
 from unique_ports import free_port
@@ -163,5 +164,5 @@ def test_envoy_sends_requests_where_roost_says_and_survives_its_picker_and_a_ser
         assert texts(client, 12, prompt="die, worker-1") == ["worker-2"] * 12
         assert servers[0].wait(HANG_TIMEOUT_S)
         gateway.kill()
-        gateway.wait(HANG_TIMEOUT_S)  # requests sent while it exits could fail too
-        assert sum(text != "worker-2" for text in texts(client, 12)) <= 1
+        gateway.wait(HANG_TIMEOUT_S)
+        eventually(lambda: texts(client, 12) == ["worker-2"] * 12)  # requests fail until Envoy has ejected the picker

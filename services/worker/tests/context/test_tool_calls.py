@@ -211,6 +211,7 @@ async def test_an_unstreamed_completion_has_the_ids_of_split_characters(tmp_path
 
 async def test_agents_that_start_together_get_a_cache_in_which_none_of_their_calls_is_held(tmp_path, space_for_one_agent, monkeypatch):
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
+    monkeypatch.setattr("roost.worker.core.memory.tool_calls.PLAIN_WAIT_S", 1e7)  # one agent's call may begin before the last has a slot
     async with serving(tmp_path) as running:
         with capture_logs() as logs:
             answers = await asyncio.gather(*(Chat(running, str(number), **AGENT).answer() for number in range(4)))
