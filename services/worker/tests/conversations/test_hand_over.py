@@ -1,10 +1,14 @@
 """A stopping worker divides its conversations among the others, over real gRPC. No failure of theirs reaches it."""
 
+import asyncio
 import os
 import random
 import tempfile
+import threading
 import time
-from contextlib import AsyncExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -14,7 +18,7 @@ from unique_ports import free_port
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.telemetry.metrics import ServiceMetrics
 from roost.v1 import state_pb2, worker_pb2_grpc
-from roost.worker.conversations import store, transfer
+from roost.worker.conversations import files, store, transfer
 from roost.worker.conversations.matching import Conversation, Owner
 from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.rpc.servicer import WorkerServicer
@@ -72,3 +76,30 @@ async def test_conversations_are_handed_over(tmp_path, monkeypatch, front, budge
         assert not early  # a copy is reported only once it has arrived
         assert [len(heir.inventory()) for heir in heirs] == received
         assert (rate.bytes_per_s(time.monotonic()) > bytes_per_s) is any(received)
+
+
+def open_files_in(folder):
+    """Unlike psutil's list, this includes files without a name."""
+    return [link for link in Path("/proc/self/fd").glob("*") if link.resolve().is_relative_to(folder)]
+
+
+async def test_a_copy_that_is_cancelled_while_all_threads_are_busy_leaves_no_file_open(tmp_path, monkeypatch):
+    monkeypatch.setattr(store, "FREE_BYTES", -(10**15))
+    loop, is_free = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+
+    async def parts():
+        conversation = Conversation(Owner("m", "f", ""), b"word" * 6000, 6000, 6000)
+        yield transfer.Part(conversation=transfer._to_wire(conversation), size_bytes=SIZE)
+        loop.run_in_executor(None, is_free.wait)
+        loop.call_soon(copying.cancel)
+        yield transfer.Part(piece=b"x")
+
+    with closing(store.ConversationStore(tmp_path, FREE, Mock(), AsyncMock(), Mock(), tuple)) as saved:
+        copying = asyncio.create_task(transfer.ConversationTransfer("heir", saved, AsyncMock(), None).receive(parts()))
+        await asyncio.wait({copying})
+        is_free.set()
+        await asyncio.to_thread(int)
+    await files.wait_closed()
+    assert copying.cancelled()
+    assert not open_files_in(tmp_path)
