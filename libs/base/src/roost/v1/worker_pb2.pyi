@@ -905,6 +905,7 @@ class Timings(_message.Message):
     LOAD_S_FIELD_NUMBER: _builtins.int
     PREFILL_S_FIELD_NUMBER: _builtins.int
     DECODE_S_FIELD_NUMBER: _builtins.int
+    RESTART_S_FIELD_NUMBER: _builtins.int
     queued_s: _builtins.float
     """From acceptance to getting a slot, excluding load_s."""
     load_s: _builtins.float
@@ -913,6 +914,10 @@ class Timings(_message.Message):
     """From holding the slot to the first token."""
     decode_s: _builtins.float
     """From the first token to the last."""
+    restart_s: _builtins.float
+    """The part of load_s that came after queued_s: the model restarted while the request was back in the queue.
+    0: it did not, or the worker is older.
+    """
     def __init__(
         self,
         *,
@@ -920,10 +925,11 @@ class Timings(_message.Message):
         load_s: _builtins.float = ...,
         prefill_s: _builtins.float = ...,
         decode_s: _builtins.float = ...,
+        restart_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decode_s", b"decode_s", "load_s", b"load_s", "prefill_s", b"prefill_s", "queued_s", b"queued_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decode_s", b"decode_s", "load_s", b"load_s", "prefill_s", b"prefill_s", "queued_s", b"queued_s", "restart_s", b"restart_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -263,6 +263,7 @@ class PhaseTimes:
     load_s: float
     prefill_s: float
     decode_s: float
+    restart_s: float = 0.0  # the part of `load_s` that came after the queue
 
 
 @value

@@ -36,6 +36,7 @@ class RequestProgress:
         self._prefilled, self._prefill_total = 0, 0
         self._accepted_at = 0.0
         self._load_s = 0.0
+        self._restart_s = 0.0
         self._earlier_prefill_s = 0.0  # before it went back to the queue
         self._granted_at: float | None = None
         self._decoding_at: float | None = None  # the first token, even if it was held back
@@ -59,7 +60,10 @@ class RequestProgress:
         If the request has had a slot before, it has mostly waited for other requests since. Then only a restart itself counts as a load.
         """
         began_at = self._accepted_at if self._granted_at is None else max(self._granted_at, load_started_at)
-        self._load_s += max(0.0, min(now, ready_at) - began_at)
+        load_s = max(0.0, min(now, ready_at) - began_at)
+        self._load_s += load_s
+        if self._granted_at is not None:
+            self._restart_s += load_s
         self._granted_at = now
 
     def prefill_progress(self, done: int, total: int) -> None:
@@ -147,4 +151,5 @@ class RequestProgress:
             load_s=self._load_s,
             prefill_s=self._earlier_prefill_s + first_at - granted_at,
             decode_s=last_at - first_at,
+            restart_s=self._restart_s,
         )

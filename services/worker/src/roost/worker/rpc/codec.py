@@ -223,4 +223,6 @@ def _completion_to_wire(completed: CompletedEvent) -> worker_pb2.Completion:
 
 
 def _times_to_wire(times: PhaseTimes) -> worker_pb2.Timings:
-    return worker_pb2.Timings(queued_s=times.queued_s, load_s=times.load_s, prefill_s=times.prefill_s, decode_s=times.decode_s)
+    return worker_pb2.Timings(
+        queued_s=times.queued_s, load_s=times.load_s, prefill_s=times.prefill_s, decode_s=times.decode_s, restart_s=times.restart_s
+    )

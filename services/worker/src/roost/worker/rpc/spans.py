@@ -45,8 +45,14 @@ def generation_spans(spans: Spans, request: GenerationRequest, parent: str, writ
 
 
 def _emit_phase_spans(spans: Spans, parent: str, began_s: float, times: worker_pb2.Timings) -> None:
-    """Emit consecutive spans for load, queue, prefill and decode, skipping phases that took no time."""
-    parts = (("load", times.load_s), ("queue", times.queued_s), ("prefill", times.prefill_s), ("decode", times.decode_s))
+    """Emit consecutive spans for the phases, skipping those that took no time. A restart is a load after the queue."""
+    parts = (
+        ("load", times.load_s - times.restart_s),
+        ("queue", times.queued_s),
+        ("load", times.restart_s),
+        ("prefill", times.prefill_s),
+        ("decode", times.decode_s),
+    )
     for name, seconds in parts:
         span = spans.begin(name, parent, at_s=began_s) if seconds else None
         began_s += seconds
