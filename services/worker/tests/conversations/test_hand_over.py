@@ -83,6 +83,7 @@ def open_files_in(folder):
     return [link for link in Path("/proc/self/fd").glob("*") if link.resolve().is_relative_to(folder)]
 
 
+@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="lists the open files in /proc")
 async def test_a_copy_that_is_cancelled_while_all_threads_are_busy_leaves_no_file_open(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "FREE_BYTES", -(10**15))
     loop, is_free = asyncio.get_running_loop(), threading.Event()

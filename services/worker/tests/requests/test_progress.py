@@ -2,6 +2,8 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from roost.worker.requests.progress import RequestProgress
 
 
@@ -18,19 +20,20 @@ def test_a_wait_for_other_requests_counts_as_queued_and_only_the_restart_as_a_lo
     assert (times.queued_s, times.load_s, times.prefill_s) == (25, 6, 1)
 
 
-def paused_in_prefill():
+def paused_in_prefill(reported_s=10.0):
     progress, job = RequestProgress(), SimpleNamespace(accepted_at=100.0, granted_at=101.0)
     progress.accepted(job, 0)
     progress.granted(101.0, load_started_at=0.0, ready_at=1.0)
-    progress.prefill_paused(111.0)
+    progress.prefill_paused(111.0, reported_s)
     job.granted_at = 120.0
     progress.granted(120.0, load_started_at=116.0, ready_at=120.0)
     return progress
 
 
-def test_the_servers_prefill_time_includes_the_part_before_a_pause():
-    progress = paused_in_prefill()
-    progress.reported_prefill_s = 12.0
+@pytest.mark.parametrize("reported_s", [10.0, 6.0, 0.0], ids=["all", "without the last batch", "no batch"])
+def test_the_servers_prefill_time_includes_what_it_had_reported_before_a_pause(reported_s):
+    progress = paused_in_prefill(reported_s)
+    progress.reported_prefill_s = reported_s + 2
     progress.token(127.0, 500)
     times = progress.times(127.0)
     assert (times.prefill_s, times.decode_s) == (12, 5)

@@ -916,7 +916,7 @@ class Timings(_message.Message):
     """From the first token to the last."""
     restart_s: _builtins.float
     """The part of load_s that came after queued_s: the model restarted while the request was back in the queue.
-    0: it did not, or the worker is older.
+    0: it did not, or the sender is a gateway or an older worker.
     """
     def __init__(
         self,

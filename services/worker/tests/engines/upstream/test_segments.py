@@ -129,6 +129,21 @@ def test_the_usage_counts_tokens_without_an_event_and_none_that_a_continued_prom
     assert (second[-1]["timings"]["prompt_n"], second[-1]["timings"]["predicted_n"]) == (10, 5 + 2)
 
 
+def test_a_prefill_that_is_paused_twice_reports_the_time_and_the_tokens_of_all_three_parts():
+    response = response_to()
+    for cached in (0, 1000):
+        response.begin(space_of(0))
+        progress = {"total": 3000, "cache": cached, "processed": cached + 1000, "time_ms": 10_000}
+        response.feed(event(OPENING, prompt_progress=progress), is_end=False)
+        response.interrupt()
+    assert response.earlier_prefill_s == 20
+    response.begin(space_of(0))
+    last = {"cache_n": 2000, "prompt_n": 1000, "prompt_ms": 10_000, "predicted_n": 1}
+    passed = response.feed(event({"content": "a"}) + event({}, "stop", timings=last) + DONE, is_end=True)
+    timings = events_in(passed)[-1]["timings"]
+    assert (timings["cache_n"], timings["prompt_n"], timings["prompt_ms"]) == (0, 3000, 30_000)
+
+
 def test_a_held_tool_call_is_passed_on_as_soon_as_it_has_its_space():
     response, space = response_to(tools=TOOLS), space_of(0)
     response.begin(space)

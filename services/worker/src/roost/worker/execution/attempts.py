@@ -219,8 +219,8 @@ class RequestAttempts:
             size = {"context_tokens": paused.tokens} if paused.tokens else {}  # unknown until the server's first event
             log.info("response_paused", model=job.model, request_id=run.request.request_id, why=why, **size)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
-            if run.is_queued and _is_before_output(paused):
-                run.progress.prefill_paused(now)
+            if run.is_queued and response is not None and not response.has_begun:
+                run.progress.prefill_paused(now, response.earlier_prefill_s)
         elif shortage is AFTER_RESTART:
             self._resizer.wait_for_restart(job, now)
             run.is_queued = True

@@ -38,6 +38,7 @@ class RequestProgress:
         self._load_s = 0.0
         self._restart_s = 0.0
         self._earlier_prefill_s = 0.0  # before it went back to the queue
+        self._earlier_reported_s = 0.0  # the same by the model server, which leaves out a batch that it has not finished
         self._granted_at: float | None = None
         self._decoding_at: float | None = None  # the first token, even if it was held back
         self._first_at: float | None = None
@@ -70,8 +71,9 @@ class RequestProgress:
         """Record that the prefill has processed `done` of its `total` tokens."""
         self._prefilled, self._prefill_total = done, total
 
-    def prefill_paused(self, now: float) -> None:
-        """Record that the request has gone back to the queue in the middle of its prefill."""
+    def prefill_paused(self, now: float, reported_s: float) -> None:
+        """Record that the request has gone back to the queue in its prefill, for which the server has reported `reported_s` so far."""
+        self._earlier_reported_s = reported_s
         if self._granted_at is not None:
             self._earlier_prefill_s += now - self._granted_at
 
@@ -144,7 +146,7 @@ class RequestProgress:
         if self._decoding_at is not None and self._decoding_at >= granted_at:
             first_at = self._decoding_at
         elif self.reported_prefill_s and first_at == last_at:  # it came in one piece, so only its server knows when decoding began
-            prefill_left_s = max(0.0, self.reported_prefill_s - self._earlier_prefill_s)
+            prefill_left_s = max(0.0, self.reported_prefill_s - self._earlier_reported_s)
             first_at = min(last_at, granted_at + prefill_left_s)
         return PhaseTimes(
             queued_s=max(0.0, granted_at - self._accepted_at - self._load_s - self._earlier_prefill_s),

@@ -34,7 +34,8 @@ class Totals:
         self._identity: _Object = {}
         self._prompt: _Object = {}  # the first segment's timings
         self._sums: dict[str, float] = {}
-        self.prefix: Mapping[str, Any] = {}  # the timings of a call that computed the start of the prompt before the first segment
+        self.prefix: Mapping[str, Any] = {}  # the timings of the first call that computed a start of the prompt before the first segment
+        self.prefix_s = 0.0  # of all such calls
 
     @property
     def prompt_tokens(self) -> int:
@@ -47,6 +48,11 @@ class Totals:
             if data is not None:
                 self._identity = {name: data[name] for name in _IDENTITY if name in data}
                 return
+
+    def add_prefix(self, timings: Mapping[str, Any]) -> None:
+        """Count a call that has computed a start of the prompt, and no output."""
+        self.prefix = self.prefix or timings
+        self.prefix_s += prefill_s(timings)
 
     def add(self, timings: Mapping[str, Any], kept_tokens: int) -> None:
         """Count a segment that has ended. Its prompt had `kept_tokens` of earlier output."""
@@ -85,7 +91,7 @@ class Totals:
         cached = token_count(own.get("cache_n"), 0)
         own["cache_n"] = min(cached, token_count(self.prefix.get("cache_n"), 0))
         computed = own["prompt_n"] = max(1, token_count(own.get("prompt_n"), 0) + cached - own["cache_n"])
-        if seconds := prefill_s(own) + prefill_s(self.prefix):
+        if seconds := prefill_s(own) + self.prefix_s:
             own |= {"prompt_ms": 1000 * seconds, "prompt_per_token_ms": 1000 * seconds / computed, "prompt_per_second": computed / seconds}
         return own
 

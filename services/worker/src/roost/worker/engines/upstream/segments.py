@@ -124,6 +124,11 @@ class SegmentedResponse:
         return self._stream.timings
 
     @property
+    def earlier_prefill_s(self) -> float:
+        """The part of the response's prefill time that llama.cpp has reported for earlier calls."""
+        return self._totals.prefix_s
+
+    @property
     def context_tokens(self) -> int:
         """The prompt and output of the present segment."""
         return self._stream.prompt_tokens + self._stream.output_tokens
@@ -177,7 +182,7 @@ class SegmentedResponse:
 
     def record_prefix(self, timings: Mapping[str, Any]) -> None:
         """Take the timings of a call that has computed the start of the prompt, so that the response does not count it as cached."""
-        self._totals.prefix = self._totals.prefix or timings
+        self._totals.add_prefix(timings)
 
     def start_over(self) -> None:
         """Make this and all later segments reruns, because the server cannot continue the output."""
