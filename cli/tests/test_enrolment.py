@@ -300,6 +300,22 @@ def test_a_renewal_may_move_only_to_the_address_that_it_comes_from(first):
     assert names_in(first.issuer.respond(messages.RENEW_PATH, body, "10.0.0.7").certificate)[1:] == ["10.0.0.7"]
 
 
+@pytest.mark.parametrize("when", ["is_starting", "has_moved"])
+def test_an_address_that_comes_up_during_a_renewal_gets_the_certificate(first, monkeypatch, when):
+    """Between two DHCP leases, only loopback is detected."""
+    addresses, connect = ["10.0.0.2"], http.client.HTTPSConnection.connect
+    monkeypatch.setattr(joined_machine, "reachable_host", lambda *_, **__: addresses[-1])
+    node, config = first.join("a")
+
+    def get_a_lease_and_connect(connection):
+        addresses.append("10.0.0.2")
+        connect(connection)
+
+    addresses.append("127.0.0.1")
+    monkeypatch.setattr(http.client.HTTPSConnection, "connect", get_a_lease_and_connect)
+    assert joined_machine.renew(node, config, **{when: True}).hosts == ("10.0.0.2",)
+
+
 def test_a_detected_private_address_that_is_taken_is_left_out(first):
     first.issuer.respond(messages.JOIN_PATH, first.request(), "10.0.0.2")
     for name in "bc":

@@ -9,6 +9,7 @@ from foreground import eventually
 from network_hosts import CHATTY, STATE, Network, can_make_hosts, is_whole
 from stored_releases import old_release
 
+from roost.cluster.reach import NO_ADDRESS
 from roost.flow.config import SILENCE_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not can_make_hosts(), reason="needs root, iproute2, nftables and curl")]
@@ -81,6 +82,30 @@ def test_machines_follow_their_new_addresses_without_a_token(network):
     pc.start(remedy).printed("Ready")
     assert network.chat() == "pc"
     assert re.search(r"10\.77\.1\.40:8080", (network.first.home / STATE / "operator.env").read_text())
+
+
+@pytest.mark.parametrize("init_flags", ["", "--sidecars"])
+def test_a_laptop_that_returns_from_behind_nat_is_called_directly_again(tmp_path, init_flags):
+    with ExitStack() as cleanup:
+        network = Network(tmp_path, cleanup, init_flags=init_flags)
+        network.behind_nat("home", "10.77.1.30")
+        laptop = network.host("laptop", "10.77.1.11")
+        terminal = network.join(laptop)
+
+        def listed(*fields):
+            entry = network.workers().get("laptop", {})
+            return [entry.get(each) for each in fields]
+
+        laptop.move("home", "10.77.2.5", "10.77.2.1")
+        eventually(lambda: listed("address", "liveness") == [f"{NO_ADDRESS}:8001", "live"])
+        eventually(lambda: network.chat() == "laptop")
+
+        laptop.move("lan", "10.77.1.12")
+        eventually(lambda: listed("address", "reach", "liveness") == ["10.77.1.12:8001", "", "live"])
+        eventually(lambda: network.chat() == "laptop")
+        if init_flags:
+            assert "dials out" not in terminal.printed(r"(?s)now at 10\.77\.1\.12.*Ready")[0]
+            eventually(lambda: "laptop" in network.workers("--coordinator 10.77.1.10:7846"))
 
 
 def test_machines_of_an_earlier_release_serve_before_and_after_their_upgrade(tmp_path):

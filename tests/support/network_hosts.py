@@ -67,6 +67,12 @@ class Host:
         way = f"via {self.router}" if self.router else "dev eth0"
         self.run(f"ip -4 address flush dev eth0; ip address add {address}/24 dev eth0; ip route replace default {way}")
 
+    def move(self, segment: str, address: str, router: str = "") -> None:
+        """Carry this host to another network."""
+        self.segment, self.router = segment, router
+        self.set_link(is_up=True)
+        self.readdress(address)
+
     def masquerade(self) -> None:
         self.run("echo 1 >/proc/sys/net/ipv4/ip_forward")
         self.run("nft 'add table ip nat; add chain ip nat out { type nat hook postrouting priority 100; }; add rule ip nat out masquerade'")
@@ -106,8 +112,9 @@ class Lan:
 class Network(Lan):
     """A LAN with `roost init` on the host `first`."""
 
-    def __init__(self, folder: Path, cleanup: ExitStack, python_path: str = "") -> None:
+    def __init__(self, folder: Path, cleanup: ExitStack, python_path: str = "", *, init_flags: str = "") -> None:
         super().__init__(folder, cleanup, python_path)
+        self.init_flags = init_flags
         self.first = self.host("first", "10.77.1.10")
         self.init = self.start_init()
         self.join_line = self.init.printed(r"roost join \S+ roost-join-\S+")[0]
@@ -118,7 +125,7 @@ class Network(Lan):
         return Host(self, name).plug(name, "10.77.2.2", "10.77.2.1")
 
     def start_init(self) -> Foreground:
-        terminal = self.first.start("env ROOST_GATEWAY_DRAIN_TIMEOUT_S=0 roost init")
+        terminal = self.first.start(f"env ROOST_GATEWAY_DRAIN_TIMEOUT_S=0 roost init {self.init_flags}")
         terminal.printed("Ready")
         return terminal
 
@@ -133,8 +140,8 @@ class Network(Lan):
     def roost(self, words: str) -> str:
         return self.first.run(f"source {STATE}/operator.env; roost {words}")
 
-    def workers(self) -> dict[str, dict[str, object]]:
-        return {each["node_id"]: each for each in json.loads(self.roost("state --json"))["workers"]}
+    def workers(self, flags: str = "") -> dict[str, dict[str, object]]:
+        return {each["node_id"]: each for each in json.loads(self.roost(f"state --json {flags}"))["workers"]}
 
     def curl(self, model: str = "chat", text: str = "Hi", **fields: object) -> str:
         """Return the command that streams a chat from the first machine, with the response's headers."""

@@ -60,8 +60,11 @@ async def keep_renewed(certificate: Path, renew: Callable[[], object]) -> None:
             last_error = ""
 
 
-async def wait_until_ready(coordinator: str, tls: TlsFiles, worker: str, log_dir: Path) -> ClusterState:
-    """Wait until the coordinator at HOST:PORT responds and, unless `worker` is empty, lists that worker as callable. Never gives up."""
+async def wait_until_ready(coordinator: str, tls: TlsFiles, worker: str, log_dir: Path, former_host: str = "") -> ClusterState:
+    """Wait until the coordinator at HOST:PORT responds and, unless `worker` is empty, lists that worker as callable. Never gives up.
+
+    An entry at `former_host` is that of the worker's previous process, which could not say that it had stopped.
+    """
     warn_at = time.monotonic() + SLOW_START_S
     has_warned = False
     async with RoostClient(coordinator, tls=tls) as client:
@@ -72,6 +75,8 @@ async def wait_until_ready(coordinator: str, tls: TlsFiles, worker: str, log_dir
                 problem = str(error)
             else:
                 own = next((each for each in state.workers if each.state.node_id == worker), None)
+                if own is not None and former_host and own.state.address.rpartition(":")[0].strip("[]") == former_host:
+                    own = None
                 if not worker or (own is not None and own.liveness is Liveness.LIVE and own.state.reach != PROBING):
                     return state
                 problem = f"{worker} has not registered" if own is None else f"no gateway has called {worker} yet"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import ssl
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -44,7 +45,7 @@ class EnrolmentClient:
         request = messages.AuthorityRequest(token_id=token.id, pin=token.pin)
         mismatch = f"the join token {token.id} belongs to another cluster than the one at {self}; its secret was not sent"
         try:
-            response = self._post(messages.AUTHORITY_PATH, request, messages.AuthorityResponse, None)
+            response = self._post(messages.AUTHORITY_PATH, lambda: request, messages.AuthorityResponse, None)
             authority = x509.load_pem_x509_certificate(response.authority.encode())  # any further certificates are not trusted
             authority.verify_directly_issued_by(authority)
         except (WrongCluster, ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
@@ -74,19 +75,33 @@ class EnrolmentClient:
             is_detected=is_detected,
             csr=csr.public_bytes(serialization.Encoding.PEM).decode(),
         )
-        return self._post(messages.JOIN_PATH, request, EnrolmentGrant, authority)
+        return self._post(messages.JOIN_PATH, lambda: request, EnrolmentGrant, authority)
 
     def renew(
-        self, authority: x509.Certificate, key: ec.EllipticCurvePrivateKey, name: str, hosts: tuple[str, ...], *, is_detected: bool = False
+        self,
+        authority: x509.Certificate,
+        key: ec.EllipticCurvePrivateKey,
+        name: str,
+        get_hosts: Callable[[], tuple[str, ...]],
+        *,
+        is_detected: bool = False,
     ) -> EnrolmentGrant:
-        """Get new certificates for a machine that has joined with `key`, even if its current certificates have expired."""
-        signature = key.sign(messages.renewal_statement(pin_of(authority), name, hosts), ec.ECDSA(hashes.SHA256()))
-        request = messages.RenewRequest(name=name, hosts=hosts, signature=signature.hex(), server=self.host, is_detected=is_detected)
+        """Get new certificates for a machine that has joined with `key`, even if its current certificates have expired.
+
+        `get_hosts` is called once the connection is open. An address detected earlier may not be the one that the request comes from,
+        and the server would take that for NAT.
+        """
+
+        def request() -> messages.RenewRequest:
+            hosts = get_hosts()
+            signature = key.sign(messages.renewal_statement(pin_of(authority), name, hosts), ec.ECDSA(hashes.SHA256()))
+            return messages.RenewRequest(name=name, hosts=hosts, signature=signature.hex(), server=self.host, is_detected=is_detected)
+
         return self._post(messages.RENEW_PATH, request, EnrolmentGrant, authority)
 
-    def _post(self, path: str, request: JsonRecord, kind: type[Response], authority: x509.Certificate | None) -> Response:
+    def _post(self, path: str, request: Callable[[], JsonRecord], kind: type[Response], authority: x509.Certificate | None) -> Response:
         try:
-            status, body = self._exchange(path, request.model_dump_json().encode(), authority)
+            status, body = self._exchange(path, request, authority)
             if status == HTTPStatus.OK:
                 return kind.model_validate_json(body)
             rejection = messages.RejectionResponse.model_validate_json(body)
@@ -104,8 +119,8 @@ class EnrolmentClient:
             raise EnrolmentUnreachable(f"{self} failed: {rejection.message}")
         raise rejection_for(rejection.reason, rejection.message)
 
-    def _exchange(self, path: str, body: bytes, authority: x509.Certificate | None) -> tuple[int, bytes]:
-        """POST `body` over HTTPS, and return the response's status and body. The server is verified if a CA (`authority`) is given."""
+    def _exchange(self, path: str, request: Callable[[], JsonRecord], authority: x509.Certificate | None) -> tuple[int, bytes]:
+        """Connect, POST `request()`, and return the response's status and body. The server is verified if a CA (`authority`) is given."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False  # the role in the certificate identifies the server
         if authority is None:
@@ -116,7 +131,7 @@ class EnrolmentClient:
             connection.connect()
             if authority is not None:
                 self._check_is_first_machine(cast("ssl.SSLSocket", connection.sock))
-            connection.request("POST", path, body, {"Content-Type": "application/json"})
+            connection.request("POST", path, request().model_dump_json().encode(), {"Content-Type": "application/json"})
             with connection.getresponse() as response:
                 return response.status, response.read(messages.MAX_BODY_BYTES)
 

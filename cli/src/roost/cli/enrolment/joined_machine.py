@@ -65,6 +65,7 @@ def enrol(
         hosts=grant.hosts or hosts,
         worker_flags=worker_flags,
         grant=grant,
+        own_host=hosts[0],
     )
     with suppress(OSError, InvalidField):
         if folder.authority() != authority:  # with its copy of the previous cluster's database, the worker would refuse this one's
@@ -81,17 +82,24 @@ def renew(folder: StateFolder, config: JoinedMachineConfig, *, is_starting: bool
     that or `has_moved`, the machine's address is detected again.
     """
     server = EnrolmentClient(config.server_host, config.server_port)
-    hosts = _hosts_for(server, config.advertise) if is_starting or has_moved else config.hosts
-    grant = server.renew(
-        folder.authority(), load_or_create_key(folder.path / NODE_KEY_FILE), config.name, hosts, is_detected=not config.advertise
-    )
-    renewed = config.model_copy(update={"hosts": grant.hosts or hosts, "grant": grant})
-    _save(folder, renewed, overwrite_gossip_keys=is_starting)
+    hosts, own_host = config.hosts, config.own_host
+
+    def get_hosts() -> tuple[str, ...]:
+        nonlocal hosts, own_host
+        if is_starting or has_moved:
+            hosts = _hosts_for(server, config.advertise)
+            own_host = hosts[0]
+        return hosts
+
+    key = load_or_create_key(folder.path / NODE_KEY_FILE)
+    grant = server.renew(folder.authority(), key, config.name, get_hosts, is_detected=not config.advertise)
+    renewed = config.model_copy(update={"hosts": grant.hosts or hosts, "grant": grant, "own_host": own_host})
+    _save(folder, renewed, overwrite_gossip_keys=is_starting or config.grant.sidecar is None)
     return renewed
 
 
 class _SidecarMoved(Exception):
-    """This machine has a new address, which its sidecar cannot take while it runs."""
+    """This machine has a new address, so its sidecar must start, stop or restart."""
 
 
 class _Membership:
@@ -112,7 +120,8 @@ class _Membership:
         while not self.config.advertise:
             await asyncio.sleep(ADDRESS_CHECK_S)
             before = self.config
-            if not is_lost(before.hosts[0]):
+            own_host = before.own_host or before.hosts[0]
+            if not is_lost(own_host):
                 continue
             try:
                 await asyncio.to_thread(self.renew, has_moved=True)
@@ -120,14 +129,14 @@ class _Membership:
                 raise
             except (RoostError, OSError) as error:
                 if not last_error:
-                    print_stderr(f"roost: this machine has lost the address {before.hosts[0]}, and has no new one yet; retrying: {error}")
+                    print_stderr(f"roost: this machine has lost the address {own_host}, and has no new one yet; retrying: {error}")
                 last_error = str(error)
                 await asyncio.sleep(ADDRESS_RETRY_S)
                 continue
             last_error = ""
             now = "behind NAT" if has_no_address(self.config.hosts[0]) else f"at {self.config.hosts[0]}"
-            print_stderr(f"This machine has lost the address {before.hosts[0]}, and is now {now}.")
-            if before.grant.sidecar is not None:
+            print_stderr(f"This machine has lost the address {own_host}, and is now {now}.")
+            if before.grant.sidecar is not None or self.config.grant.sidecar is not None:
                 raise _SidecarMoved
 
 
@@ -146,10 +155,12 @@ async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -
     membership = _Membership(folder, config)
     renewing = partial(keep_renewed, folder.path / WORKER_CERTIFICATE, membership.renew)
     while True:
-        specs = joined_machine_processes(folder.path, membership.config)
+        former, config = config, membership.config
+        former_host = "" if former.hosts[0] == config.hosts[0] else former.hosts[0]
+        specs = joined_machine_processes(folder.path, config)
         print(f"Starting {', '.join(spec.name for spec in specs)}; state and logs in {folder.path}", flush=True)
         with suppress(_SidecarMoved):
-            announcing = partial(_announce, folder, membership.config)
+            announcing = partial(_announce, folder, config, former_host)
             return await supervise(specs, folder.path / LOG_FOLDER, renewing, membership.follow_address, announcing)
 
 
@@ -171,9 +182,10 @@ def _save(folder: StateFolder, config: JoinedMachineConfig, *, overwrite_gossip_
     folder.write(NODE_FILE, config)
 
 
-async def _announce(folder: StateFolder, config: JoinedMachineConfig) -> None:
+async def _announce(folder: StateFolder, config: JoinedMachineConfig, former_host: str) -> None:
     coordinator = join(config.server_host, config.grant.coordinator_port)
-    state = await wait_until_ready(coordinator, tls_files(folder.path, "worker", NODE_KEY_FILE), config.name, folder.path / LOG_FOLDER)
+    tls = tls_files(folder.path, "worker", NODE_KEY_FILE)
+    state = await wait_until_ready(coordinator, tls, config.name, folder.path / LOG_FOLDER, former_host)
     own = next(each.state for each in state.workers if each.state.node_id == config.name)
     place = "" if has_no_address(config.hosts[0]) else f" at {config.hosts[0]}"
     ready = f"Ready. {config.name}{place} is a worker of the cluster at {coordinator}"

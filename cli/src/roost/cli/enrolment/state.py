@@ -64,6 +64,7 @@ class JoinedMachineConfig(JsonRecord):
     - `advertise`: the --advertise values; empty if this machine's address is detected automatically.
     - `hosts`: the names and addresses in the current certificate.
     - `grant`: the cluster's response to the latest join or certificate renewal.
+    - `own_host`: the first host that this machine last asked for. Behind NAT, its certificate has a placeholder instead.
     """
 
     name: str
@@ -73,6 +74,7 @@ class JoinedMachineConfig(JsonRecord):
     hosts: tuple[str, ...]
     worker_flags: WorkerFlags
     grant: EnrolmentGrant
+    own_host: str = ""  # missing before 0.6.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,14 +23,19 @@ CHECK_S: Final = 2.0
 async def follow_address(settings: WorkerSettings, reporter: Reporter) -> None:
     """Advertise another address when this machine loses the one in use, as after a new DHCP lease. Runs until cancelled.
 
-    A stated address may be a router's. So it is replaced only if a renewed certificate no longer covers it.
+    A stated address may be a router's. So it is replaced only if a renewed certificate no longer covers it. The same holds for the
+    placeholder of a machine behind NAT.
     """
     if not is_wildcard_address(settings.host) or (settings.advertise and settings.tls_certificate is None):
         return
     while True:
         await asyncio.sleep(CHECK_S)
         host, _, port = reporter.address.rpartition(":")
-        if is_lost(host.strip("[]")) and (address := await asyncio.to_thread(_next_address, settings, host.strip("[]"), int(port))):
+        host = host.strip("[]")
+        if not (is_lost(host) or has_no_address(host)):
+            continue
+        address = await asyncio.to_thread(_next_address, settings, host, int(port))
+        if address and address != reporter.address:
             get_logger().info("address_changed", old=reporter.address, new=address)
             reporter.address = address
 
