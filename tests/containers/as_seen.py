@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from npm_packages import NPM_INSTALL
 
 PACKAGES = ("@grafana/data@13.2.3",)
 TOOLS = Path(sys.prefix, "node", "grafana-data-13.2.3")
@@ -23,7 +24,7 @@ def _modules():
     with (TOOLS / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (TOOLS / "installed").exists():
-            subprocess.run(["npm", "install", "--prefix", TOOLS, "--no-audit", "--no-fund", "--loglevel", "error", *PACKAGES], check=True)
+            subprocess.run([*NPM_INSTALL, "--prefix", TOOLS, *PACKAGES], check=True)
             (TOOLS / "installed").touch()
     return str(TOOLS / "node_modules")
 

@@ -18,6 +18,7 @@ from foreground import eventually
 from gateway_process import gateway
 from installed_servers import SEARCH_PATH
 from local_cluster import LocalCluster, await_port, clean_environment
+from npm_packages import NPM_INSTALL
 from PIL import Image
 from scripted_gguf import WEATHER, write_weather_model
 from tiny_encoders import write_tiny_bert, write_tiny_projector
@@ -120,7 +121,7 @@ def test_python_stubs_from_the_one_file_finish_a_schema_and_a_tool_loop(served):
 
 def test_the_node_example_prints_its_output(served):
     need("node", "npm")
-    run(served[0], "npm", "install", "--no-audit", "--no-fund", "--silent", "@grpc/grpc-js", "@grpc/proto-loader")
+    run(served[0], *NPM_INSTALL, "@grpc/grpc-js", "@grpc/proto-loader")
     assert run(served[0], "node", "client.js") == OUTPUTS["client.js"].strip()
 
 
