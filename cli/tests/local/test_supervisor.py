@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
 
+from roost.cli.exits import ExitCode
 from roost.cli.local import supervisor
 from roost.cli.local.cluster import StartFailed
 from roost.cli.local.lifecycle import StopSignalHandler
@@ -87,6 +88,19 @@ note("drained")
     with pytest.raises(Finished):
         await supervisor.supervise(specs, tmp_path, until(lambda: events.exists() and events.read_text().count("started") == 3))
     assert events.read_text().splitlines()[3:7] == ["gateway draining", "gateway drained", "worker draining", "worker drained"]
+
+
+async def test_a_stop_signal_while_a_failed_job_stops_the_services_is_not_lost(tmp_path):
+    source = """
+import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print("started", flush=True)
+signal.sigwait([signal.SIGTERM])
+os.kill(PARENT, signal.SIGTERM)
+"""
+    [spec], log = stand_in(tmp_path, source.replace("PARENT", str(os.getpid()))), tmp_path / "service.log"
+    fail_once_started = until(lambda: log.exists() and log.read_text())
+    assert await supervisor.supervise([replace(spec, drain_s=HANG_TIMEOUT_S)], tmp_path, fail_once_started) is ExitCode.OK
 
 
 async def test_a_large_log_is_rotated_and_a_failed_background_job_stops_the_services(tmp_path, monkeypatch):

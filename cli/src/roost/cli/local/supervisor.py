@@ -58,8 +58,9 @@ async def supervise(specs: Sequence[ProcessSpec], log_dir: Path, *background_job
             for spec in specs:
                 await _drain(processes, spec)
             await processes.stop(EXIT_S, EXIT_S)
-    if not running.cancelled():
-        running.result()
+    error = None if running.cancelled() else running.exception()
+    if error is not None and not handler.count:  # after a signal, the caller must not take the error as a reason to start again
+        raise error
     return ExitCode.INTERRUPTED if handler.count > 1 else ExitCode.OK
 
 
