@@ -1,6 +1,7 @@
 """Large messages over a link with delay, on both servers. Round trips are counted, not timed."""
 
 import asyncio
+import socket
 from contextlib import asynccontextmanager, closing, suppress
 
 import grpc
@@ -161,3 +162,18 @@ def test_a_trickle_does_not_count_as_healthy_and_a_stream_of_pieces_not_as_new()
     for now[0], (transfer, size) in enumerate(steps):
         budget.resize(transfer, size)
     assert ended == ["trickle", "new"]
+
+
+async def test_a_caller_retransmits_soon_after_an_outage(front):
+    with socket.socket() as probe:
+        try:
+            probe.getsockopt(socket.IPPROTO_TCP, keepalive.TCP_RTO_MAX_MS)
+        except OSError:
+            pytest.skip("needs Linux 6.15")
+    async with serving(front) as server:
+        channel = open_native_channel(f"127.0.0.1:{server.port}")
+        while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
+            await channel.wait_for_state_change(state)
+        connected = channel.connection._transport.get_extra_info("socket")
+        assert connected.getsockopt(socket.IPPROTO_TCP, keepalive.TCP_RTO_MAX_MS) == keepalive.MAX_BACKOFF_MS
+        await channel.close()

@@ -1,11 +1,25 @@
-"""Detect a dead peer: ping an idle connection, and give up if nothing arrives in time."""
+"""Detect a dead peer: ping an idle connection, and give up if nothing arrives in time. Resume soon if it returns."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
 
 from roost.service.rpc.channels import KEEPALIVE_S
+
+TCP_RTO_MAX_MS: Final = 44  # a socket option of Linux 6.15 and later
+MAX_BACKOFF_MS: Final = 3000  # with this, Linux gives up after 39 s, which is later than any request does
+
+
+def limit_backoff(connection: socket.socket | None) -> None:
+    """Limit TCP's retransmission interval. It doubles, so a request sent in an outage could wait as long again after it."""
+    if connection is not None and sys.platform == "linux":
+        with suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, TCP_RTO_MAX_MS, MAX_BACKOFF_MS)
 
 
 class Keepalive:

@@ -20,7 +20,7 @@ from roost.service.auth.callers import certificate_names
 from roost.service.rpc.channels import KEEPALIVE_TIMEOUT_S, MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
 from roost.service.rpc.h2.client.call import ClientCallTransport, NativeResponseStream
 from roost.service.rpc.h2.headers import Header
-from roost.service.rpc.h2.keepalive import Keepalive
+from roost.service.rpc.h2.keepalive import Keepalive, limit_backoff
 from roost.service.rpc.h2.messages import ACCEPTED_ENCODINGS, framed
 from roost.service.rpc.h2.windows import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, UNSENT_BYTES
 from roost.service.rpc.receive_limit import ReceiveLimiter
@@ -103,6 +103,7 @@ class ClientConnection(ClientCallTransport):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(WRITE_CHUNK_BYTES)
+        limit_backoff(transport.get_extra_info("socket"))
         self.names = certificate_names(transport.get_extra_info("peercert") or {})
         self._h2.initiate_connection(_SETTINGS)
         self._h2.set_local_window_size(CONNECTION_WINDOW_BYTES)
