@@ -1,9 +1,13 @@
 """The phases of a request that goes back to the queue before its first token."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from roost.worker.engines.interface import Paused
+from roost.worker.execution.attempts import AdmittedRequest, RequestAttempts
+from roost.worker.kvcache.admission import Shortage
 from roost.worker.requests.progress import RequestProgress
 
 
@@ -42,3 +46,17 @@ def test_the_servers_prefill_time_includes_what_it_had_reported_before_a_pause(r
 def test_a_paused_prefill_counts_as_prefill_and_its_wait_does_not():
     times = paused_in_prefill().times(122.0)
     assert (times.queued_s, times.load_s, times.prefill_s) == (6, 4, 12)
+
+
+def test_a_shared_prefix_that_was_computed_before_a_wait_for_the_cache_is_counted_once():
+    progress, job = RequestProgress(), SimpleNamespace(accepted_at=100.0, granted_at=101.0)
+    progress.accepted(job, 0)
+    progress.granted(101.0, load_started_at=0.0, ready_at=1.0)
+    attempts = RequestAttempts(Mock(), Mock(), Mock(), Mock(), Mock(), clock=lambda: 111.0)
+    run = AdmittedRequest(Mock(), Mock(), Mock(), job, Mock(), progress)
+    attempts._pause(run, Paused(Shortage(100, 200), response=SimpleNamespace(has_begun=False, earlier_prefill_s=10.0)))
+    progress.granted(120.0, load_started_at=0.0, ready_at=1.0)
+    progress.reported_prefill_s = 12.0
+    progress.token(127.0, 500)
+    times = progress.times(127.0)
+    assert (times.queued_s, times.prefill_s, times.decode_s) == (10, 12, 5)

@@ -219,8 +219,6 @@ class RequestAttempts:
             size = {"context_tokens": paused.tokens} if paused.tokens else {}  # unknown until the server's first event
             log.info("response_paused", model=job.model, request_id=run.request.request_id, why=why, **size)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
-            if run.is_queued and response is not None and not response.has_begun:
-                run.progress.prefill_paused(now, response.earlier_prefill_s)
         elif shortage is AFTER_RESTART:
             self._resizer.wait_for_restart(job, now)
             run.is_queued = True
@@ -238,6 +236,8 @@ class RequestAttempts:
             grow = self._resizer.wait_to_grow if shortage.delays_restart else self._resizer.grow
             run.is_queued = any(grow(job, need, now) for need in run.fit.needs_for(shortage, response.generated_tokens))
             response.may_grow = run.is_queued
+        if run.is_queued and response is not None and not response.has_begun and (shortage is None or response.earlier_prefill_s):
+            run.progress.prefill_paused(now, response.earlier_prefill_s)
 
     def _grow_for_agents(self, run: AdmittedRequest, shortage: Shortage, response: SegmentedResponse) -> None:
         """Get overlapping agents a larger cache if that pays: now, or after the requests that delay a restart."""
