@@ -299,6 +299,16 @@ async def test_a_worker_unreachable_from_the_cli_is_reported(dead_address: str) 
     assert re.fullmatch(f"worker-1 .*{dead_address}: UNAVAILABLE", found.problem)
 
 
+@pytest.mark.parametrize(
+    ("has_moved", "liveness", "count"), [(True, Liveness.LIVE, 0), (False, Liveness.LIVE, 1), (True, Liveness.DEAD, 1)]
+)
+async def test_a_worker_that_moves_during_the_check_is_not_reported(dead_address, has_moved, liveness, count):
+    async def fetch_workers():
+        return [worker(address="10.0.0.2:8001" if has_moved else dead_address, liveness=liveness)]
+
+    assert len(await check_reachability([worker(address=dead_address)], None, 2.0, fetch_workers)) == count
+
+
 def redate(folder: Path, name: str, *, age: timedelta, left: timedelta) -> None:
     """Sign a certificate again, as if it had been issued `age` ago."""
     old, now = x509.load_pem_x509_certificate((folder / f"{name}.pem").read_bytes()), datetime.now(UTC)

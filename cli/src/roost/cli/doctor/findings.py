@@ -52,9 +52,8 @@ warning = partial(Finding, FindingSeverity.WARNING)
 def check_state(state: ClusterState, wall_s: float) -> Iterator[Finding]:
     """Yield the problems found in the cluster state that one scheduler reported. `wall_s` is the current Unix time."""
     if not state.active_workers:
-        yield broken(
-            "no worker can accept new requests", "start one (see `roost worker --help`), or check why the workers below are not live"
-        )
+        fix = "start one with `roost join` or `roost worker`, or check why the workers below are not live"
+        yield broken("no worker can accept new requests", fix)
     for worker in state.workers:
         yield from _check_worker(worker, wall_s)
     yield from _check_addresses(state.workers)

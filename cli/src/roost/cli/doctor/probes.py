@@ -8,9 +8,10 @@ import os
 import socket
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -38,7 +39,7 @@ from roost.client.results import ClusterState, ModelForecast, WorkerSnapshot
 from roost.client.transport.targets import parse_schedulers, parse_target
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.model_spec import COMMAND
-from roost.cluster.reach import REMEDY, is_called_directly
+from roost.cluster.reach import DIAL_OUT, RELAY, REMEDY, is_called_directly
 from roost.cluster.worker_state import Liveness
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import check_tokens_file
@@ -98,7 +99,7 @@ async def run_checks(
     for finding in (*of_state, *check_versions(await fetch_versions(connection, fullest.workers, gateways, timeout_s))):
         yield finding
     live = sum(worker.liveness is Liveness.LIVE for worker in fullest.workers)
-    unreachable = await check_reachability(fullest.workers, connection.tls, timeout_s)
+    unreachable = await check_reachability(fullest.workers, connection.tls, timeout_s, partial(_fetch_workers, connection, timeout_s))
     scraped = await asyncio.to_thread(check_prometheus, prometheus, live, timeout_s)
     grafana_findings = await asyncio.to_thread(check_grafana, grafana, live, timeout_s, os.environ.get(GRAFANA_TOKEN_VARIABLE, ""))
     for finding in chain(
@@ -138,8 +139,16 @@ async def fetch_versions(
     return {"this command": installed_version(), **{name: version for name, version in versions if version}}
 
 
-async def check_reachability(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> list[Finding]:
-    """Check that each live worker is reachable from this machine at its advertised address."""
+async def check_reachability(
+    workers: Sequence[WorkerSnapshot],
+    tls: TlsFiles | None,
+    timeout_s: float,
+    fetch_workers: Callable[[], Awaitable[Sequence[WorkerSnapshot]]] | None = None,
+) -> list[Finding]:
+    """Check that each live worker is reachable from this machine at its advertised address.
+
+    After a failure, `fetch_workers` is called, and a worker that has moved or has dialled out meanwhile is not reported.
+    """
     limit = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
 
     async def call(worker: WorkerSnapshot) -> Finding | None:
@@ -154,7 +163,23 @@ async def check_reachability(workers: Sequence[WorkerSnapshot], tls: TlsFiles | 
         fix = f"gateways and gRPC clients call workers directly: {REMEDY}"
         return broken(f"{name} is unreachable from this machine at {address}: {health.status}", fix)
 
-    return [finding for finding in await asyncio.gather(*map(call, _with_open_port(workers))) if finding is not None]
+    called = _with_open_port(workers)
+    findings = await asyncio.gather(*map(call, called))
+    later = await fetch_workers() if fetch_workers is not None and any(findings) else ()
+    return [finding for worker, finding in zip(called, findings, strict=True) if finding is not None and not _has_moved(worker, later)]
+
+
+def _has_moved(worker: WorkerSnapshot, later: Sequence[WorkerSnapshot]) -> bool:
+    state = next((each.state for each in later if each.state.node_id == worker.state.node_id and each.liveness is Liveness.LIVE), None)
+    return state is not None and (state.address != worker.state.address or state.reach in (DIAL_OUT, RELAY))
+
+
+async def _fetch_workers(connection: Connection, timeout_s: float) -> Sequence[WorkerSnapshot]:
+    try:
+        async with connection.client(timeout_s=timeout_s) as client:
+            return (await client.state()).workers
+    except RoostError:
+        return ()
 
 
 def _with_open_port(workers: Sequence[WorkerSnapshot]) -> list[WorkerSnapshot]:
