@@ -316,6 +316,39 @@ def test_an_address_that_comes_up_during_a_renewal_gets_the_certificate(first, m
     assert joined_machine.renew(node, config, **{when: True}).hosts == ("10.0.0.2",)
 
 
+@pytest.mark.parametrize(("own_host", "bound"), [("fd00:2::5", "::"), ("10.0.2.5", "0.0.0.0"), ("", "0.0.0.0")])
+def test_a_worker_behind_nat_listens_in_the_family_of_its_own_address(first, own_host, bound):
+    node, config = first.join("a", "10.0.0.2")
+    [worker] = joined_machine.joined_machine_processes(node.path, config.model_copy(update={"hosts": (NO_ADDRESS,), "own_host": own_host}))
+    assert worker.arguments[worker.arguments.index("--host") + 1] == bound
+
+
+def test_a_sidecar_that_restarts_after_a_move_gets_the_present_gossip_keys(tmp_path, monkeypatch):
+    started_with = []
+
+    async def supervise(_specs, _logs, _renewing, follow_address, _announcing):
+        started_with.append(keys.read_text())
+        if len(started_with) == 1:
+            keys.write_text("keys that were retired while this machine slept")
+            move()
+            await follow_address()
+
+    def move():
+        with first.folder.registry() as registry:
+            registry.nodes["a"].hosts = ("10.0.0.2", "10.0.0.3")  # over loopback, no request can come from the new address
+        addresses.append("10.0.0.3")
+
+    addresses = ["10.0.0.2"]
+    monkeypatch.setattr(joined_machine, "reachable_host", lambda *_, **__: addresses[-1])
+    monkeypatch.setattr(joined_machine, "is_lost", lambda host: host != addresses[-1])
+    monkeypatch.setattr(joined_machine, "supervise", supervise)
+    with first_machine_in(tmp_path / "cluster", has_sidecars=True) as first:
+        node, config = first.join("a")
+        keys = node.path / joined_machine.GOSSIP_KEYS_FILE
+        asyncio.run(joined_machine.run_joined_machine(node, config))
+    assert started_with == [config.grant.sidecar.gossip_keys] * 2
+
+
 def test_a_detected_private_address_that_is_taken_is_left_out(first):
     first.issuer.respond(messages.JOIN_PATH, first.request(), "10.0.0.2")
     for name in "bc":

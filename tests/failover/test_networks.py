@@ -101,11 +101,33 @@ def test_a_laptop_that_returns_from_behind_nat_is_called_directly_again(tmp_path
         eventually(lambda: network.chat() == "laptop")
 
         laptop.move("lan", "10.77.1.12")
+        if init_flags:
+            terminal.printed(r"Ready.* 10\.77\.1\.12")
+            assert listed("address") == ["10.77.1.12:8001"]
         eventually(lambda: listed("address", "reach", "liveness") == ["10.77.1.12:8001", "", "live"])
         eventually(lambda: network.chat() == "laptop")
         if init_flags:
-            assert "dials out" not in terminal.printed(r"(?s)now at 10\.77\.1\.12.*Ready")[0]
             eventually(lambda: "laptop" in network.workers("--coordinator 10.77.1.10:7846"))
+
+
+def test_a_laptop_starts_offline_behind_nat_and_is_docked_without_losing_that_address(network):
+    network.behind_nat("home", "10.77.1.30")
+    laptop = network.host("laptop", "10.77.1.11")
+    network.join(laptop).stop()
+    laptop.run("ip -4 address flush dev eth0")
+    terminal = laptop.start("roost join")
+    terminal.printed("lost the address")
+    laptop.move("home", "10.77.2.5", "10.77.2.1")
+    assert "10.77.1.11" not in terminal.printed(r"Ready.*\n")[0]
+
+    laptop.run("ip -4 address flush dev eth0")
+    terminal.printed(r"lost the address 10\.77\.2\.5")
+    laptop.readdress("10.77.2.5")
+    terminal.printed(r"(?s)lost the address 10\.77\.2\.5.*\n.*10\.77\.2\.5")
+
+    laptop.plug("lan", "10.77.1.13", device="eth1")
+    eventually(lambda: [network.workers()["laptop"][each] for each in ("address", "reach")] == ["10.77.1.13:8001", ""])
+    assert network.chat() == "laptop"
 
 
 def test_machines_of_an_earlier_release_serve_before_and_after_their_upgrade(tmp_path):

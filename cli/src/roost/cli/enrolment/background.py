@@ -60,10 +60,12 @@ async def keep_renewed(certificate: Path, renew: Callable[[], object]) -> None:
             last_error = ""
 
 
-async def wait_until_ready(coordinator: str, tls: TlsFiles, worker: str, log_dir: Path, former_host: str = "") -> ClusterState:
+async def wait_until_ready(
+    coordinator: str, tls: TlsFiles, worker: str, log_dir: Path, is_current: Callable[[str], bool] = lambda _: True
+) -> ClusterState:
     """Wait until the coordinator at HOST:PORT responds and, unless `worker` is empty, lists that worker as callable. Never gives up.
 
-    An entry at `former_host` is that of the worker's previous process, which could not say that it had stopped.
+    The worker's entry counts only if its HOST:PORT `is_current`. After a move, the coordinator lists the former one for some seconds.
     """
     warn_at = time.monotonic() + SLOW_START_S
     has_warned = False
@@ -75,7 +77,7 @@ async def wait_until_ready(coordinator: str, tls: TlsFiles, worker: str, log_dir
                 problem = str(error)
             else:
                 own = next((each for each in state.workers if each.state.node_id == worker), None)
-                if own is not None and former_host and own.state.address.rpartition(":")[0].strip("[]") == former_host:
+                if own is not None and not is_current(own.state.address):
                     own = None
                 if not worker or (own is not None and own.liveness is Liveness.LIVE and own.state.reach != PROBING):
                     return state

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import http.client
 import ssl
 from collections.abc import Callable
@@ -112,9 +113,9 @@ class EnrolmentClient:
         except (ssl.SSLError, http.client.HTTPException, ValidationError) as error:
             raise EnrolmentUnreachable(f"{self} does not respond like `roost init`; use the address in the join line") from error
         except OSError as error:
-            raise EnrolmentUnreachable(
-                f"cannot reach {self} ({error.strerror or error}); check that `roost init` runs there and that the port is open"
-            ) from error
+            is_offline = error.errno == errno.ENETUNREACH
+            fix = "check this machine's network" if is_offline else "check that `roost init` runs there and that the port is open"
+            raise EnrolmentUnreachable(f"cannot reach {self} ({error.strerror or error}); {fix}") from error
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             raise EnrolmentUnreachable(f"{self} failed: {rejection.message}")
         raise rejection_for(rejection.reason, rejection.message)

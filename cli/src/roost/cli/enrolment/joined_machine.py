@@ -13,8 +13,8 @@ from typing import Final
 from roost.cli.certificates import SECRET_MODE, CertificateSubject, certificate_pem, load_or_create_key, replace_file
 from roost.cli.enrolment.background import keep_renewed, validity_of, wait_until_ready
 from roost.cli.enrolment.client import EnrolmentClient
-from roost.cli.enrolment.errors import NotAMember
-from roost.cli.enrolment.hosts import canonical_hosts
+from roost.cli.enrolment.errors import EnrolmentUnreachable, NotAMember
+from roost.cli.enrolment.hosts import canonical_hosts, is_local_only
 from roost.cli.enrolment.join_token import JoinToken
 from roost.cli.enrolment.services import NODE_KEY_FILE, WORKER_FOLDER, enter_directory_of, joined_machine_processes, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, JoinedMachineConfig, StateFolder, WorkerFlags
@@ -33,7 +33,8 @@ from roost.service.process.addresses import is_lost, join, reachable_host
 NODE_FILE: Final = "node.json"
 WORKER_CERTIFICATE: Final = "worker.pem"
 ADDRESS_CHECK_S: Final = 1.0
-ADDRESS_RETRY_S: Final = 4.0
+ROUTE_CHECK_S: Final = 10.0  # it may need a DNS lookup
+REJECTED_RETRY_S: Final = 4.0  # each rejection is audited
 
 
 def host_and_port(text: str, field: str) -> tuple[str, int | None]:
@@ -94,7 +95,7 @@ def renew(folder: StateFolder, config: JoinedMachineConfig, *, is_starting: bool
     key = load_or_create_key(folder.path / NODE_KEY_FILE)
     grant = server.renew(folder.authority(), key, config.name, get_hosts, is_detected=not config.advertise)
     renewed = config.model_copy(update={"hosts": grant.hosts or hosts, "grant": grant, "own_host": own_host})
-    _save(folder, renewed, overwrite_gossip_keys=is_starting or config.grant.sidecar is None)
+    _save(folder, renewed, overwrite_gossip_keys=is_starting)
     return renewed
 
 
@@ -109,35 +110,59 @@ class _Membership:
         self.config = config
         self._folder = folder
         self._lock = threading.Lock()
+        self._route_check_at = 0.0
 
     def renew(self, *, has_moved: bool = False) -> None:
         with self._lock:
             self.config = renew(self._folder, self.config, has_moved=has_moved)
 
+    def is_current(self, address: str) -> bool:
+        """Return whether a worker's HOST:PORT is the one that this machine should have now."""
+        config, host = self.config, address.rpartition(":")[0].strip("[]")
+        return bool(config.advertise) or (host == config.hosts[0] and not is_lost(config.detected_host))
+
     async def follow_address(self) -> None:
-        """Get a certificate for the new address whenever the detected one is lost. The worker then advertises that. Raises NotAMember."""
-        last_error = ""
+        """Get a new certificate whenever the detected address changes. The worker then advertises its host. Raises NotAMember."""
         while not self.config.advertise:
             await asyncio.sleep(ADDRESS_CHECK_S)
-            before = self.config
-            own_host = before.own_host or before.hosts[0]
-            if not is_lost(own_host):
-                continue
+            if is_lost(self.config.detected_host) or await self._has_new_route():
+                await self._move()
+
+    async def _has_new_route(self) -> bool:
+        """Return whether a machine behind NAT now reaches the cluster from another address, as a laptop does once it is docked."""
+        config = self.config
+        if not has_no_address(config.hosts[0]) or time.monotonic() < self._route_check_at:
+            return False
+        self._route_check_at = time.monotonic() + ROUTE_CHECK_S
+        [host] = await asyncio.to_thread(_hosts_for, EnrolmentClient(config.server_host, config.server_port), ())
+        return host != config.detected_host and not is_local_only(host)
+
+    async def _move(self) -> None:
+        """Renew the certificate for the present address, retrying for as long as the former one is lost."""
+        before, has_failed = self.config, False
+        former = before.detected_host
+        while True:
             try:
                 await asyncio.to_thread(self.renew, has_moved=True)
+                break
             except NotAMember:
                 raise
             except (RoostError, OSError) as error:
-                if not last_error:
-                    print_stderr(f"roost: this machine has lost the address {own_host}, and has no new one yet; retrying: {error}")
-                last_error = str(error)
-                await asyncio.sleep(ADDRESS_RETRY_S)
-                continue
-            last_error = ""
-            now = "behind NAT" if has_no_address(self.config.hosts[0]) else f"at {self.config.hosts[0]}"
-            print_stderr(f"This machine has lost the address {own_host}, and is now {now}.")
-            if before.grant.sidecar is not None or self.config.grant.sidecar is not None:
-                raise _SidecarMoved
+                if not is_lost(former):
+                    if has_failed:
+                        print_stderr(f"This machine has the address {former} again.")
+                    return
+                if not has_failed:
+                    print_stderr(f"roost: this machine has lost the address {former}; retrying: {error}")
+                has_failed = True
+                await asyncio.sleep(ADDRESS_CHECK_S if isinstance(error, EnrolmentUnreachable) else REJECTED_RETRY_S)
+        after = self.config
+        place = ", behind NAT" if has_no_address(after.hosts[0]) else ""
+        print_stderr(f"This machine is now at {after.detected_host}{place}.")
+        if after.hosts != before.hosts and (before.grant.sidecar is not None or after.grant.sidecar is not None):
+            why = "gossip does not work behind NAT" if after.grant.sidecar is None else "the gossip sidecar needs the new address"
+            print_stderr(f"Restarting when the running requests have finished, because {why}.")
+            raise _SidecarMoved
 
 
 async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -> ExitCode:
@@ -155,13 +180,12 @@ async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -
     membership = _Membership(folder, config)
     renewing = partial(keep_renewed, folder.path / WORKER_CERTIFICATE, membership.renew)
     while True:
-        former, config = config, membership.config
-        former_host = "" if former.hosts[0] == config.hosts[0] else former.hosts[0]
-        specs = joined_machine_processes(folder.path, config)
+        specs = joined_machine_processes(folder.path, membership.config)
         print(f"Starting {', '.join(spec.name for spec in specs)}; state and logs in {folder.path}", flush=True)
         with suppress(_SidecarMoved):
-            announcing = partial(_announce, folder, config, former_host)
+            announcing = partial(_announce, folder, membership)
             return await supervise(specs, folder.path / LOG_FOLDER, renewing, membership.follow_address, announcing)
+        _save(folder, membership.config, overwrite_gossip_keys=True)  # they may have been rotated while this machine was away
 
 
 def _hosts_for(server: EnrolmentClient, advertise: Sequence[str]) -> tuple[str, ...]:
@@ -182,12 +206,14 @@ def _save(folder: StateFolder, config: JoinedMachineConfig, *, overwrite_gossip_
     folder.write(NODE_FILE, config)
 
 
-async def _announce(folder: StateFolder, config: JoinedMachineConfig, former_host: str) -> None:
+async def _announce(folder: StateFolder, membership: _Membership) -> None:
+    config = membership.config
     coordinator = join(config.server_host, config.grant.coordinator_port)
     tls = tls_files(folder.path, "worker", NODE_KEY_FILE)
-    state = await wait_until_ready(coordinator, tls, config.name, folder.path / LOG_FOLDER, former_host)
+    state = await wait_until_ready(coordinator, tls, config.name, folder.path / LOG_FOLDER, membership.is_current)
     own = next(each.state for each in state.workers if each.state.node_id == config.name)
-    place = "" if has_no_address(config.hosts[0]) else f" at {config.hosts[0]}"
+    host = membership.config.hosts[0]  # it may have moved meanwhile
+    place = "" if has_no_address(host) else f" at {host}"
     ready = f"Ready. {config.name}{place} is a worker of the cluster at {coordinator}"
     ways = ["The gateway cannot call this machine, so the worker dials out. No port needs to be opened."] if own.reach in NO_INBOUND else []
     print(*ready_lines(state, config.name), *ways, ready, sep="\n", flush=True)

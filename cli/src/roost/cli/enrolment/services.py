@@ -128,7 +128,8 @@ def _tenants_flag(config: FirstMachineConfig, service: str) -> list[str]:
 
 def joined_machine_processes(folder: Path, config: JoinedMachineConfig) -> list[ProcessSpec]:
     """Describe the processes of `roost join`: a worker and, if the cluster has them, a gossip sidecar."""
-    machine, granted = _Machine(folder, config.name, config.hosts, NODE_KEY_FILE), config.grant.sidecar
+    hosts = (*config.hosts, config.detected_host)  # behind NAT, only the latter shows whether it must listen on IPv6 once it leaves
+    machine, granted = _Machine(folder, config.name, hosts, NODE_KEY_FILE), config.grant.sidecar
     # The worker dials its sidecar at the advertised host, because a joined machine's certificates hold no loopback names.
     sidecar = "" if granted is None else join(config.hosts[0], granted.grpc_port)
     own = [*flags_of(advertise=(config.advertise or config.hosts)[0], sidecar=sidecar), *config.worker_flags.words]

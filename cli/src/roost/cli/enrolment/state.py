@@ -64,7 +64,7 @@ class JoinedMachineConfig(JsonRecord):
     - `advertise`: the --advertise values; empty if this machine's address is detected automatically.
     - `hosts`: the names and addresses in the current certificate.
     - `grant`: the cluster's response to the latest join or certificate renewal.
-    - `own_host`: the first host that this machine last asked for. Behind NAT, its certificate has a placeholder instead.
+    - `own_host`: this machine's address when it was last detected or stated. Behind NAT, `hosts` has a placeholder instead.
     """
 
     name: str
@@ -75,6 +75,10 @@ class JoinedMachineConfig(JsonRecord):
     worker_flags: WorkerFlags
     grant: EnrolmentGrant
     own_host: str = ""  # missing before 0.6.0
+
+    @property
+    def detected_host(self) -> str:
+        return self.own_host or self.hosts[0]
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,8 +23,8 @@ CHECK_S: Final = 2.0
 async def follow_address(settings: WorkerSettings, reporter: Reporter) -> None:
     """Advertise another address when this machine loses the one in use, as after a new DHCP lease. Runs until cancelled.
 
-    A stated address may be a router's. So it is replaced only if a renewed certificate no longer covers it. The same holds for the
-    placeholder of a machine behind NAT.
+    A stated address may be a router's, or the placeholder of a machine behind NAT. So it is replaced only if a renewed certificate no
+    longer covers it.
     """
     if not is_wildcard_address(settings.host) or (settings.advertise and settings.tls_certificate is None):
         return
