@@ -323,6 +323,13 @@ def test_a_worker_behind_nat_listens_in_the_family_of_its_own_address(first, own
     assert worker.arguments[worker.arguments.index("--host") + 1] == bound
 
 
+@pytest.mark.parametrize(("host", "is_current"), [(NO_ADDRESS, True), ("10.0.0.2", False)])
+def test_a_machine_that_cannot_renew_after_a_move_is_ready_only_if_it_needs_no_address(first, host, is_current):
+    node, config = first.join("a", "10.0.0.2")
+    moved = config.model_copy(update={"advertise": (), "hosts": (host,), "own_host": "10.0.0.2"})
+    assert joined_machine._Membership(node, moved).is_current(f"{host}:8001") is is_current
+
+
 def test_a_sidecar_that_restarts_after_a_move_gets_the_present_gossip_keys(tmp_path, monkeypatch):
     started_with = []
 

@@ -27,12 +27,12 @@ def stand_in(folder, source):
     return [ProcessSpec("service", "stand_in_service", (), (), (("PYTHONPATH", str(folder)),))]
 
 
-def until(condition):
+def until(condition, error=Finished):
     async def job():
         async with asyncio.timeout(HANG_TIMEOUT_S):
             while not condition():  # noqa: ASYNC110 - another process changes the files
                 await asyncio.sleep(0.02)
-        raise Finished
+        raise error
 
     return job
 
@@ -90,7 +90,7 @@ note("drained")
     assert events.read_text().splitlines()[3:7] == ["gateway draining", "gateway drained", "worker draining", "worker drained"]
 
 
-async def test_a_stop_signal_while_a_failed_job_stops_the_services_is_not_lost(tmp_path):
+async def test_a_stop_signal_during_a_drain_overrides_a_restart_but_not_an_error(tmp_path):
     source = """
 import os, signal
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
@@ -99,8 +99,11 @@ signal.sigwait([signal.SIGTERM])
 os.kill(PARENT, signal.SIGTERM)
 """
     [spec], log = stand_in(tmp_path, source.replace("PARENT", str(os.getpid()))), tmp_path / "service.log"
-    fail_once_started = until(lambda: log.exists() and log.read_text())
-    assert await supervisor.supervise([replace(spec, drain_s=HANG_TIMEOUT_S)], tmp_path, fail_once_started) is ExitCode.OK
+    specs = [replace(spec, drain_s=HANG_TIMEOUT_S)]
+    assert await supervisor.supervise(specs, tmp_path, until(lambda: log.exists() and log.read_text(), supervisor.Restart)) is ExitCode.OK
+    log.unlink()
+    with pytest.raises(Finished):
+        await supervisor.supervise(specs, tmp_path, until(lambda: log.exists() and log.read_text()))
 
 
 async def test_a_large_log_is_rotated_and_a_failed_background_job_stops_the_services(tmp_path, monkeypatch):

@@ -77,11 +77,14 @@ async def wait_until_ready(
                 problem = str(error)
             else:
                 own = next((each for each in state.workers if each.state.node_id == worker), None)
-                if own is not None and not is_current(own.state.address):
+                former_address = "" if own is None or is_current(own.state.address) else own.state.address
+                if former_address:
                     own = None
                 if not worker or (own is not None and own.liveness is Liveness.LIVE and own.state.reach != PROBING):
                     return state
                 problem = f"{worker} has not registered" if own is None else f"no gateway has called {worker} yet"
+                if former_address:
+                    problem = f"{worker} is still listed at its former address {former_address}"
                 if own is not None and own.state.reach_problem and own.liveness is Liveness.SUSPECT and not has_warned:
                     print_stderr(f"roost: {worker} gets no requests yet, because no gateway can call it: {own.state.reach_problem}")
                     print_stderr(f"To fix that, {REMEDY}.")

@@ -19,7 +19,7 @@ from roost.cli.enrolment.join_token import JoinToken
 from roost.cli.enrolment.services import NODE_KEY_FILE, WORKER_FOLDER, enter_directory_of, joined_machine_processes, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, JoinedMachineConfig, StateFolder, WorkerFlags
 from roost.cli.exits import ExitCode
-from roost.cli.local.supervisor import supervise
+from roost.cli.local.supervisor import Restart, supervise
 from roost.cli.output.devices import ready_lines
 from roost.cli.runner import print_stderr
 from roost.client.transport.targets import parse_target
@@ -99,10 +99,6 @@ def renew(folder: StateFolder, config: JoinedMachineConfig, *, is_starting: bool
     return renewed
 
 
-class _SidecarMoved(Exception):
-    """This machine has a new address, so its sidecar must start, stop or restart."""
-
-
 class _Membership:
     """A running machine's settings, as of its last renewal."""
 
@@ -119,7 +115,7 @@ class _Membership:
     def is_current(self, address: str) -> bool:
         """Return whether a worker's HOST:PORT is the one that this machine should have now."""
         config, host = self.config, address.rpartition(":")[0].strip("[]")
-        return bool(config.advertise) or (host == config.hosts[0] and not is_lost(config.detected_host))
+        return bool(config.advertise) or (host == config.hosts[0] and not is_lost(host))
 
     async def follow_address(self) -> None:
         """Get a new certificate whenever the detected address changes. The worker then advertises its host. Raises NotAMember."""
@@ -162,7 +158,7 @@ class _Membership:
         if after.hosts != before.hosts and (before.grant.sidecar is not None or after.grant.sidecar is not None):
             why = "gossip does not work behind NAT" if after.grant.sidecar is None else "the gossip sidecar needs the new address"
             print_stderr(f"Restarting when the running requests have finished, because {why}.")
-            raise _SidecarMoved
+            raise Restart
 
 
 async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -> ExitCode:
@@ -182,7 +178,7 @@ async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -
     while True:
         specs = joined_machine_processes(folder.path, membership.config)
         print(f"Starting {', '.join(spec.name for spec in specs)}; state and logs in {folder.path}", flush=True)
-        with suppress(_SidecarMoved):
+        with suppress(Restart):
             announcing = partial(_announce, folder, membership)
             return await supervise(specs, folder.path / LOG_FOLDER, renewing, membership.follow_address, announcing)
         _save(folder, membership.config, overwrite_gossip_keys=True)  # they may have been rotated while this machine was away
