@@ -100,7 +100,10 @@ os.kill(PARENT, signal.SIGTERM)
 """
     [spec], log = stand_in(tmp_path, source.replace("PARENT", str(os.getpid()))), tmp_path / "service.log"
     specs = [replace(spec, drain_s=HANG_TIMEOUT_S)]
-    assert await supervisor.supervise(specs, tmp_path, until(lambda: log.exists() and log.read_text(), supervisor.Restart)) is ExitCode.OK
+    assert (
+        await supervisor.supervise(specs, tmp_path, until(lambda: log.exists() and log.read_text(), supervisor.RestartWanted))
+        is ExitCode.OK
+    )
     log.unlink()
     with pytest.raises(Finished):
         await supervisor.supervise(specs, tmp_path, until(lambda: log.exists() and log.read_text()))

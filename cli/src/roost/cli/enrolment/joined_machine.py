@@ -19,7 +19,7 @@ from roost.cli.enrolment.join_token import JoinToken
 from roost.cli.enrolment.services import NODE_KEY_FILE, WORKER_FOLDER, enter_directory_of, joined_machine_processes, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, JoinedMachineConfig, StateFolder, WorkerFlags
 from roost.cli.exits import ExitCode
-from roost.cli.local.supervisor import Restart, supervise
+from roost.cli.local.supervisor import RestartWanted, supervise
 from roost.cli.output.devices import ready_lines
 from roost.cli.runner import print_stderr
 from roost.client.transport.targets import parse_target
@@ -158,7 +158,7 @@ class _Membership:
         if after.hosts != before.hosts and (before.grant.sidecar is not None or after.grant.sidecar is not None):
             why = "gossip does not work behind NAT" if after.grant.sidecar is None else "the gossip sidecar needs the new address"
             print_stderr(f"Restarting when the running requests have finished, because {why}.")
-            raise Restart
+            raise RestartWanted
 
 
 async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -> ExitCode:
@@ -178,7 +178,7 @@ async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -
     while True:
         specs = joined_machine_processes(folder.path, membership.config)
         print(f"Starting {', '.join(spec.name for spec in specs)}; state and logs in {folder.path}", flush=True)
-        with suppress(Restart):
+        with suppress(RestartWanted):
             announcing = partial(_announce, folder, membership)
             return await supervise(specs, folder.path / LOG_FOLDER, renewing, membership.follow_address, announcing)
         _save(folder, membership.config, overwrite_gossip_keys=True)  # they may have been rotated while this machine was away

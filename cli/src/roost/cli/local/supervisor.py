@@ -30,7 +30,7 @@ EXIT_S: Final = 15.0  # from the end of a process's drain, or from SIGTERM if it
 MAX_LOG_BYTES: Final = 50_000_000  # per process; one older file of this size is kept
 
 
-class Restart(Exception):
+class RestartWanted(Exception):
     """A background job wants the services started again. A stop signal overrides it."""
 
 
@@ -63,7 +63,7 @@ async def supervise(specs: Sequence[ProcessSpec], log_dir: Path, *background_job
                 await _drain(processes, spec)
             await processes.stop(EXIT_S, EXIT_S)
     error = None if running.cancelled() else running.exception()
-    if error is not None and not (handler.count and isinstance(error, Restart)):
+    if error is not None and not (handler.count and isinstance(error, RestartWanted)):
         raise error
     return ExitCode.INTERRUPTED if handler.count > 1 else ExitCode.OK
 
