@@ -74,8 +74,9 @@ class Connection(asyncio.Transport):
 
     def __init__(self, loop, context, own, other):
         # httpx looks at the socket. Without a descriptor, it takes an idle connection for closed.
-        for_httpx = SimpleNamespace(getpeername=lambda: other, getsockname=lambda: own, family=socket.AF_INET, fileno=lambda: -1)
-        super().__init__({"sockname": own, "peername": other, "socket": for_httpx})
+        stand_in = SimpleNamespace(getpeername=lambda: other, getsockname=lambda: own, family=socket.AF_INET, fileno=lambda: -1)
+        stand_in.setsockopt = lambda *_: None
+        super().__init__({"sockname": own, "peername": other, "socket": stand_in})
         self.hosts = own[0], other[0]
         self.peer = None
         self.arrives_at = 0.0  # what is written next, at the earliest
