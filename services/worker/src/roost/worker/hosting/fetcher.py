@@ -31,6 +31,7 @@ from roost.worker.recipes.model_recipes import ModelRecipes
 MAX_RUNNING: Final = 4  # further fetches wait
 PROGRESS_S: Final = 0.5
 SCAN_S: Final = 2.0  # between scans of the disk, where other processes add and remove files
+MAX_SCAN_GAP_S: Final = 60.0
 SCAN_SHARE: Final = 0.02  # the most of its time that a worker with a large catalogue spends on scans
 
 log = get_logger()
@@ -133,15 +134,13 @@ class Fetcher:
 
     async def run(self) -> None:
         """Periodically trim model files to the disk budget and rescan them. Cancelling stops all downloads but keeps partial files."""
+        scan_at = 0.0
         try:
             while True:
-                self._update_leases()
-                await self._drop_unnamed()
-                version, started = self._version, time.monotonic()
-                found = await asyncio.to_thread(self._trim_and_scan, dict(self._specs))
-                if version == self._version:
-                    self._apply_scan(found)
-                await asyncio.sleep(min(60.0, max(SCAN_S, (time.monotonic() - started) / SCAN_SHARE)))
+                self._update_leases()  # also between rare scans, because the removal of a model waits for its lease
+                if time.monotonic() >= scan_at:
+                    scan_at = await self._rescan()
+                await asyncio.sleep(SCAN_S)
         finally:
             for task in self._fetches.values():
                 task.cancel()
@@ -149,6 +148,16 @@ class Fetcher:
             self._threads.shutdown(wait=False)
             for lease in self._leases.values():
                 lease.release()
+
+    async def _rescan(self) -> float:
+        """Trim and scan the disk, and return when to do so again."""
+        await self._drop_unnamed()
+        version, started = self._version, time.monotonic()
+        found = await asyncio.to_thread(self._trim_and_scan, dict(self._specs))
+        if version == self._version:
+            self._apply_scan(found)
+        now = time.monotonic()
+        return now + min(MAX_SCAN_GAP_S, (now - started) / SCAN_SHARE)
 
     def _trim_and_scan(self, specs: Mapping[str, ModelSpec]) -> dict[str, ModelFiles]:
         self._store.trim()
