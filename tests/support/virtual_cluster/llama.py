@@ -126,6 +126,8 @@ class LlamaProcess:
             return await self._chat(body, reader, writer)
         if url.path == "/completion":
             async with (slot := self._slots[body["id_slot"]]).lock:
+                if body["prompt"] == [[]]:  # the real one keeps the slot's tokens
+                    return {"content": ""}
                 return {"timings": await self._prefill(slot, body["prompt"], body, lambda _: None)}
         if url.query:
             async with (slot := self._slots[int(url.path.rpartition("/")[2])]).lock:

@@ -396,6 +396,23 @@ async def test_no_request_fails_or_is_cut_however_the_cache_is_filled(tmp_path, 
         await asyncio.gather(*(caller(2, 0.5) for _ in range(6)))
 
 
+@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET])
+async def test_a_request_gets_the_cache_of_two_cancelled_ones_that_the_server_ends_in_the_other_order(tmp_path, kind, keys):
+    async with serving(tmp_path, kind, keys, trained=2048) as running:
+        await running.runtime.load("m")
+        running.runtime.core.times.set_load_s("m", 1e6)
+        cancelled = []
+        for max_tokens in (500, 400):  # not streamed, so the server notices late that their callers have gone
+            fields = {"prompt": words(100, max_tokens), "max_tokens": max_tokens, "ignore_eos": True}
+            cancelled.append(asyncio.create_task(post(running, COMPLETIONS, **fields)))
+        await asyncio.sleep(0.05)
+        for request in cancelled:
+            request.cancel()
+            await asyncio.wait({request})
+        _, completed = await post(running, COMPLETIONS, prompt=words(1900), max_tokens=4, ignore_eos=True)
+        assert (completed.completion_tokens, running.runtime.core.loads) == (4, 1)
+
+
 async def test_requests_survive_a_cache_that_fills_although_they_were_admitted(tmp_path, monkeypatch):
     """Stands for a worker that sees the tokens too late."""
     fits, retried = SlotTable.fits, []

@@ -18,6 +18,7 @@ from roost.cluster.values import table
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.files import SlotFolder, close_later, copy_file
 from roost.worker.conversations.store import FREE_BYTES
+from roost.worker.engines.slots.deferred import DeferredTasks
 from roost.worker.engines.upstream.sse import token_count
 from roost.worker.engines.upstream.watch import ServerWatch
 from roost.worker.kvcache.slots import SlotStatus
@@ -59,11 +60,17 @@ class SlotCalls:
         self._url = root_url
         self._watch = watch
         self._running: set[asyncio.Task[Any]] = set()  # each ends with its server at the latest
+        self._deferred = DeferredTasks(watch, self.list_slots, self._complete_empty)
+
+    def close(self) -> None:
+        """Stop watching the server's queue, and remove the slot folder. Idempotent."""
+        self._deferred.close()
+        self.folder.close()
 
     async def save(self, number: int, kept_as: Path | None = None) -> SlotFile | None:
         """Save a slot once it is idle. Return its file, which has no name but `kept_as`, or None on failure."""
         with self.folder.new_file() as path, suppress(OSError):
-            reply = await self._post(f"/slots/{number}?action=save", {"filename": path.name}, is_copy=True)
+            reply = await self._to_its_end(self._act(number, "save", {"filename": path.name}))
             if reply.get("n_written") == path.stat().st_size > 0:  # a full disk truncates it
                 descriptor = os.open(path, os.O_RDONLY)
                 if kept_as is not None:
@@ -77,7 +84,7 @@ class SlotCalls:
 
     async def restore(self, number: int, path: Path) -> bool:
         """Restore a slot from a file in the folder. Return whether that succeeded."""
-        return bool(await self._post(f"/slots/{number}?action=restore", {"filename": path.name}, is_copy=True))
+        return bool(await self._to_its_end(self._act(number, "restore", {"filename": path.name})))
 
     async def restore_open_file(self, number: int, descriptor: int) -> bool:
         """Restore a slot from a file without a name. The server reads it in place, or else from a copy. Return whether that succeeded."""
@@ -117,7 +124,8 @@ class SlotCalls:
 
     async def prefill(self, number: int, ids: Sequence[int], fields: Mapping[str, object]) -> bool:
         """Make a slot hold these tokens. Return whether that succeeded."""
-        return bool(await self._post("/completion", {"prompt": ids, "n_predict": 0, "id_slot": number, **fields}, is_copy=False))
+        body = {"prompt": ids, "n_predict": 0, "id_slot": number, **fields}
+        return bool(await self._to_its_end(self._call("/completion", body, is_copy=False)))
 
     async def compute_prefix(self, number: int, ids: Sequence[int], fields: Mapping[str, object]) -> Mapping[str, Any]:
         """Do a long `prefill`, which a cancellation stops. Return llama.cpp's timings, or {} on failure."""
@@ -132,7 +140,7 @@ class SlotCalls:
 
     async def erase(self, number: int) -> bool:
         """Free a slot's part of the KV cache once it is idle. Return whether that succeeded."""
-        return bool(await self._post(f"/slots/{number}?action=erase", {}, is_copy=False))
+        return bool(await self._to_its_end(self._act(number, "erase", {})))
 
     async def list_slots(self) -> dict[int, SlotStatus]:
         """Return the status of each slot, or {} on failure."""
@@ -160,17 +168,23 @@ class SlotCalls:
             return {}
         return reply if isinstance(reply, dict) else {}
 
-    async def _post(self, path: str, body: Mapping[str, object], *, is_copy: bool) -> Mapping[str, Any]:
-        """Return a call's JSON response, or {} on failure. The server cannot stop a call, so it stays watched after a cancellation."""
-        return await self._to_its_end(self._call(path, body, is_copy=is_copy))
+    async def _act(self, number: int, action: str, body: Mapping[str, object]) -> Mapping[str, Any]:
+        with self._deferred.action(number):
+            return await self._call(f"/slots/{number}?action={action}", body, is_copy=action != "erase")
+
+    async def _complete_empty(self, number: int) -> None:
+        """Send a batch of one prompt without tokens. An empty text would get a BOS token, and so replace what the slot holds."""
+        await self._call("/completion", {"prompt": [[]], "n_predict": 0, "id_slot": number}, is_copy=False)
 
     async def _to_its_end(self, call: Coroutine[None, None, T]) -> T:
+        """Return a call's result. The server cannot stop a call, so it stays watched after a cancellation."""
         task = asyncio.create_task(call, name="call a slot")
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         return await asyncio.shield(task)
 
     async def _call(self, path: str, body: Mapping[str, object], *, is_copy: bool) -> Mapping[str, Any]:
+        """Return a call's JSON response, or {} on failure."""
         try:
             with self._watch.side_call(is_copy=is_copy):
                 reply = (await self._client.post(f"{self._url}{path}", json=body)).raise_for_status().json()

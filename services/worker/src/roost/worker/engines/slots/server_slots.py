@@ -217,7 +217,7 @@ class ServerSlots:
         self.store.servers.discard(self)
         self._abandon()
         self._step_ended.set()
-        self.calls.folder.close()
+        self.calls.close()
 
     def _abandon(self) -> None:
         """Stop all work on a server that has closed. Requests that wait for it fail."""

@@ -59,6 +59,11 @@ class ServerWatch:
         return any(one.has_response for one in self._pending)
 
     @property
+    def has_request(self) -> bool:
+        """Whether any request waits on the server."""
+        return bool(self._pending)
+
+    @property
     def why_lost(self) -> str:
         """Why the server was declared dead, or "" if it was not."""
         return self._lost.result() if self._lost.done() else ""
