@@ -4,20 +4,28 @@ import asyncio
 import os
 import shutil
 from contextlib import AsyncExitStack, asynccontextmanager
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from engine_subjects import needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH
 from server_worker import worker_with
+from tiny_adapters import write_adapters
 from tiny_gguf import TINY_KINDS
 
+from roost.worker.engines.llama_server.model import adapter_fields
+from roost.worker.engines.slots import deferred
 from roost.worker.engines.slots.server_slots import ServerSlots
+from roost.worker.kvcache.slots import SlotStatus
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 PROGRAM = shutil.which("llama-server", path=SEARCH_PATH)
 PRESET = f'preset = "llama.cpp"\noptions.program = "{PROGRAM}"'
-ON_PRESET = pytest.param("dense", PRESET, marks=pytest.mark.skipif(not PROGRAM, reason="needs llama-server"), id="preset")
+NEEDS_PROGRAM = pytest.mark.skipif(not PROGRAM, reason="needs llama-server")
+ON_PRESET = pytest.param("dense", PRESET, marks=NEEDS_PROGRAM, id="preset")
+WITHOUT_LIST = pytest.param("dense", f'{PRESET}\nargs = ["--no-slots"]', marks=NEEDS_PROGRAM, id="without-list")
 PROMPT = list(range(300, 340))
 ARRIVAL_S = 0.2  # for a call to reach the server's queue. If it comes later, the test passes without the fault's order.
 
@@ -30,14 +38,14 @@ class Server:
         self.client, self.url = slots.calls._client, f"{slots.calls._url}/completion"
         self.streams = {}
 
-    async def occupy(self, number):
+    async def occupy(self, number, **fields):
         self.streams[number] = AsyncExitStack()
-        body = {"prompt": PROMPT, "id_slot": number, "stream": True, "ignore_eos": True}
+        body = {"prompt": PROMPT, "id_slot": number, "stream": True, "ignore_eos": True, **fields}
         await self.streams[number].enter_async_context(self.client.stream("POST", self.url, json=body))
 
     async def free(self, number):
         await self.streams.pop(number).aclose()
-        while (await self.calls.list_slots())[number].is_busy:  # noqa: ASYNC110
+        while (statuses := await self.calls.list_slots()) and statuses[number].is_busy:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
     async def queue(self, call):
@@ -59,9 +67,12 @@ def serving(tmp_path, monkeypatch):
     monkeypatch.setattr(ServerSlots, "__init__", lambda self, *arguments: made.append(self) or init(self, *arguments))
 
     @asynccontextmanager
-    async def serve(kind, keys):
+    async def serve(kind, keys, *, has_adapter=False):
         path = TINY_KINDS[kind](tmp_path / "m.gguf", only_words=True, trained=32_768)
         catalogue = f'[models.m]\nsource = "path:{path}"\nlimits.context_tokens = 32768\n{keys}\n'
+        if has_adapter:
+            write_adapters(path, [tmp_path / "a.gguf"], spread=0.01)
+            catalogue += f'[models.a]\nbase = "m"\nsource = "path:{tmp_path}/a.gguf"\n'
         async with worker_with(tmp_path, catalogue, memory="2GB", threads=1) as running, asyncio.timeout(HANG_TIMEOUT_S):
             await running.runtime.load("m")
             yield Server(made[-1])
@@ -85,7 +96,7 @@ async def test_a_save_and_an_erase_end_although_their_slots_become_free_in_the_o
         assert (await server.complete(id_slot=0))["timings"]["cache_n"] > len(PROMPT) // 2
 
 
-@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET])
+@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET, WITHOUT_LIST])
 async def test_a_request_for_all_slots_starts_although_an_erase_is_queued_before_it(serving, kind, keys):
     async with serving(kind, keys) as server:
         await server.occupy(0)
@@ -94,3 +105,45 @@ async def test_a_request_for_all_slots_starts_although_an_erase_is_queued_before
         await server.free(0)
         assert await erase
         assert len(await request) == server.count
+
+
+async def test_a_slot_whose_save_was_woken_keeps_its_adapters_tokens(serving):
+    async with serving("dense", "", has_adapter=True) as server:
+        await server.occupy(0, **adapter_fields(0))
+        await server.occupy(1, **adapter_fields(0))
+        save = await server.queue(server.calls.save(0))
+        erase = await server.queue(server.calls.erase(1))
+        await server.free(1)
+        await server.free(0)
+        os.close((await save).descriptor)
+        assert await erase
+        assert (await server.complete(id_slot=0, **adapter_fields(0)))["timings"]["cache_n"] == len(PROMPT) - 1
+
+
+ADAPTER, BASE = ((0, 1.0),), ((0, 0.0),)
+
+
+@pytest.mark.parametrize(
+    ("other_slot", "is_woken"),
+    [
+        pytest.param(lambda _: SlotStatus(False, 5, BASE), True, id="idle"),
+        pytest.param(lambda at: SlotStatus(True, at, ADAPTER), True, id="generates"),
+        pytest.param(lambda _: SlotStatus(True, -1, ADAPTER), True, id="lists-only-between-batches"),
+        pytest.param(lambda _: SlotStatus(True, 2048, ADAPTER), False, id="one-slow-batch"),
+        pytest.param(lambda at: SlotStatus(True, at, BASE), False, id="generates-with-another-adapter"),
+    ],
+)
+async def test_an_action_is_woken_only_if_the_server_has_passed_it_over_and_can_run_the_empty_prompt(monkeypatch, other_slot, is_woken):
+    monkeypatch.setattr(deferred, "CHECK_S", 0)
+    lists, complete_empty = [], AsyncMock()
+
+    async def list_slots():
+        lists.append({0: SlotStatus(False, 40, ADAPTER), 1: other_slot(len(lists))})
+        return lists[-1]
+
+    tasks = deferred.DeferredTasks(SimpleNamespace(has_request=False), list_slots, complete_empty)
+    with tasks.action(0):
+        while len(lists) < 20:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+    tasks.close()
+    assert {call.args for call in complete_empty.await_args_list} == ({(0, ADAPTER)} if is_woken else set())

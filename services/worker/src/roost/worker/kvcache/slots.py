@@ -12,12 +12,16 @@ from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, Ow
 from roost.worker.kvcache.admission import Allowance
 from roost.worker.kvcache.effects import CacheRequest, Erase, SavedFile, Step
 
+AdapterScales = tuple[tuple[int, float], ...]
+"""The number and scale of each LoRA adapter that a request has named."""
+
 
 class SlotStatus(NamedTuple):
-    """Whether a slot is running a request, and the tokens that it holds; -1 if its server does not say."""
+    """Whether a slot is running a request, its tokens (-1 if its server does not say), and the adapters of its last request."""
 
     is_busy: bool
     tokens: int
+    adapters: AdapterScales = ()
 
 
 class Ending(enum.Enum):

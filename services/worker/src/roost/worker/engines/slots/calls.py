@@ -21,7 +21,7 @@ from roost.worker.conversations.store import FREE_BYTES
 from roost.worker.engines.slots.deferred import DeferredTasks
 from roost.worker.engines.upstream.sse import token_count
 from roost.worker.engines.upstream.watch import ServerWatch
-from roost.worker.kvcache.slots import SlotStatus
+from roost.worker.kvcache.slots import AdapterScales, SlotStatus
 
 _UNKNOWN_BUILD: Final = secrets.token_hex(8)
 T = TypeVar("T")
@@ -147,7 +147,7 @@ class SlotCalls:
         try:
             with self._watch.side_call(is_copy=False):
                 slots = (await self._client.get(f"{self._url}/slots")).raise_for_status().json()
-            return {slot["id"]: SlotStatus(bool(slot["is_processing"]), token_count(slot.get("n_prompt_tokens"))) for slot in slots}
+            return {slot["id"]: _status_of(slot) for slot in slots}
         except (httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError):
             return {}
 
@@ -172,9 +172,10 @@ class SlotCalls:
         with self._deferred.action(number):
             return await self._call(f"/slots/{number}?action={action}", body, is_copy=action != "erase")
 
-    async def _complete_empty(self, number: int) -> None:
+    async def _complete_empty(self, number: int, adapters: AdapterScales) -> None:
         """Send a batch of one prompt without tokens. An empty text would get a BOS token, and so replace what the slot holds."""
-        await self._call("/completion", {"prompt": [[]], "n_predict": 0, "id_slot": number}, is_copy=False)
+        lora = [{"id": index, "scale": scale} for index, scale in adapters]
+        await self._call("/completion", {"prompt": [[]], "n_predict": 0, "id_slot": number, "lora": lora}, is_copy=False)
 
     async def _to_its_end(self, call: Coroutine[None, None, T]) -> T:
         """Return a call's result. The server cannot stop a call, so it stays watched after a cancellation."""
@@ -192,3 +193,8 @@ class SlotCalls:
             log.info("slot_call_failed", model=self._model, path=path, why=str(error)[:200])
             return {}
         return reply if isinstance(reply, dict) else {}
+
+
+def _status_of(slot: Mapping[str, Any]) -> SlotStatus:
+    adapters = tuple((each["id"], each["scale"]) for each in table(slot.get("params")).get("lora") or ())
+    return SlotStatus(bool(slot["is_processing"]), token_count(slot.get("n_prompt_tokens")), adapters)

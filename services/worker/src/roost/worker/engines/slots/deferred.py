@@ -4,7 +4,8 @@ Each time that a slot becomes free, the server retries one deferred task: a comp
 restore or erase frees no slot when it ends, so nothing is retried after it. The next task then waits for the end of another request, and
 the worker may hold back all requests until that task is done.
 
-A completion with an empty prompt frees its slot at once and keeps the slot's tokens, so it causes one more retry.
+A completion with an empty prompt frees its slot at once and keeps the slot's tokens, so it causes one more retry. It must name the
+slot's LoRA adapters, or the server would drop those tokens at the next request.
 """
 
 from __future__ import annotations
@@ -15,10 +16,13 @@ from contextlib import contextmanager
 from typing import Final
 
 from roost.worker.engines.upstream.watch import ServerWatch
-from roost.worker.kvcache.slots import SlotStatus
+from roost.worker.kvcache.slots import AdapterScales, SlotStatus
 
 CHECK_S: Final = 0.25
-IDLE_CHECKS: Final = 2  # in a row, since one list of the slots may overtake the response of a task that has just ended
+CHECKS: Final = 2  # in a row, since one list of the slots may overtake the response of a task that has just ended
+_UNLISTED: Final = SlotStatus(is_busy=False, tokens=-1)  # if it is busy after all, an empty prompt waits for it
+
+Statuses = Mapping[int, SlotStatus]
 
 
 class DeferredTasks:
@@ -27,12 +31,13 @@ class DeferredTasks:
     def __init__(
         self,
         watch: ServerWatch,
-        list_slots: Callable[[], Awaitable[Mapping[int, SlotStatus]]],
-        complete_empty: Callable[[int], Awaitable[object]],
+        list_slots: Callable[[], Awaitable[Statuses]],
+        complete_empty: Callable[[int, AdapterScales], Awaitable[None]],
     ) -> None:
         self._watch = watch
         self._list_slots = list_slots
         self._complete_empty = complete_empty
+        self._one_prompt = asyncio.Lock()  # more would only hold connections while their slots are busy
         self._tasks: set[asyncio.Task[None]] = set()
 
     @contextmanager
@@ -54,29 +59,41 @@ class DeferredTasks:
 
     async def _wake(self, number: int, ended: asyncio.Event) -> None:
         while not ended.is_set():
-            if await self._is_action_left(number, ended):
-                await self._complete_empty(number)
-        if await self._is_request_left():
-            await self._complete_empty(number)
+            await self._check(number, lambda: not ended.is_set(), _can_run_empty_prompt)
+        await self._check(number, lambda: self._watch.has_request, _is_server_idle)  # the end of a running request would cause the retry
 
-    async def _is_action_left(self, number: int, ended: asyncio.Event) -> bool:
-        """Return whether an action waits for a free slot. Without a list the slot counts as free: an empty prompt waits for a busy one."""
-        for _ in range(IDLE_CHECKS):
+    async def _check(self, number: int, is_waiting: Callable[[], bool], may_wake: Callable[[Statuses, int], bool]) -> None:
+        """Send an empty prompt to a slot if a task still waits after the server has read its queue, and `may_wake` holds throughout."""
+        statuses: Statuses = {}
+        checks = 0
+        while checks < CHECKS:
             await asyncio.sleep(CHECK_S)
-            if ended.is_set():
-                return False
-            status = (await self._list_slots()).get(number)
-            if status is not None and status.is_busy:
-                return False
-        return not ended.is_set()
+            if not is_waiting():
+                return
+            before, statuses = statuses, await self._list_slots()
+            if not may_wake(statuses, number):
+                return
+            checks += _has_read_queue(before, statuses)
+        if self._one_prompt.locked() or not is_waiting():
+            return
+        async with self._one_prompt:
+            await self._complete_empty(number, statuses.get(number, _UNLISTED).adapters)
 
-    async def _is_request_left(self) -> bool:
-        """Return whether a request waits although all slots are free. If one is busy, its end causes the retry."""
-        for _ in range(IDLE_CHECKS):
-            await asyncio.sleep(CHECK_S)
-            if not self._watch.has_request:
-                return False
-            statuses = await self._list_slots()
-            if not statuses or any(status.is_busy for status in statuses.values()):
-                return False
-        return self._watch.has_request
+
+def _can_run_empty_prompt(statuses: Statuses, number: int) -> bool:
+    """Return whether a slot is free, and could join the server's batch. That has only requests with the same LoRA adapters."""
+    own = statuses.get(number, _UNLISTED)
+    return not own.is_busy and all(each.adapters == own.adapters for each in statuses.values() if each.is_busy)
+
+
+def _is_server_idle(statuses: Statuses, _number: int) -> bool:
+    return not any(each.is_busy for each in statuses.values())
+
+
+def _has_read_queue(before: Statuses, now: Statuses) -> bool:
+    """Return whether the server has been between two batches, where it takes new tasks.
+
+    A build that counts its slots' tokens lists them during a batch too, and the counts then stand still.
+    """
+    is_counting = any(each.is_busy and each.tokens >= 0 for each in now.values())
+    return not is_counting or (bool(before) and now != before)
