@@ -224,6 +224,20 @@ def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_i
         assert [served.complete(name, Authorization=f"Bearer {key}").status_code for name in ("TERN", "gull")] == [200, 403]
 
 
+def test_a_removed_models_download_is_deleted_after_a_response_that_outlasts_the_command(tmp_path):
+    name = "org/m-GGUF:Q8_0"
+    with stub_hub() as hub:
+        hub.publish("org/m-GGUF", "m-Q8_0.gguf", chat_model(tmp_path / "m.gguf", trained=131_072).read_bytes())
+        with serving(tmp_path, f"hf:{name}", **hub.environment(tmp_path)) as served:
+            endless = {"model": name, "messages": HELLO, "ignore_eos": True, "stream": True, "max_tokens": 130_000}
+            with served.http.stream("POST", "/chat/completions", json=endless) as response:
+                lines = response.iter_lines()
+                next(lines)
+                served.roost("models", "remove", name)
+                assert downloads(tmp_path) == ["m-Q8_0.gguf"]
+            eventually(lambda: not downloads(tmp_path))
+
+
 def test_a_file_loses_a_model_with_its_download_but_not_through_a_variants_name(tmp_path):
     def roost(*words):
         done = subprocess.run([*ROOST, *words], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)

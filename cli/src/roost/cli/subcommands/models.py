@@ -275,6 +275,7 @@ def remove(
     """Remove a model, and delete the files that Roost has downloaded for it alone. With --cluster or --models, the files stay.
 
     A model that ./models.toml lists is removed from that file, and any other from the running Roost. An alias takes only that name along.
+    Running requests finish, and those that wait for a worker fail.
     """
 
     async def main() -> None:

@@ -195,7 +195,8 @@ class ConfigEditor:
             for each, answer in zip(workers, answers, strict=True)
             if answer.problem
         ]
-        warning = f"Some of its files remain ({'; '.join(truncate_names(problems, 5))}). `roost models prune FILE` deletes one later."
+        how_to_free = "On a worker's machine, `roost models files` lists them, and `roost models prune FILE` deletes one."
+        warning = f"Some of its files remain ({'; '.join(truncate_names(problems, 5))}). {how_to_free}"
         return sum(answer.freed_bytes for answer in answers), [warning] if problems else []
 
     async def delete(self, which: EntryId, revision: int) -> list[str]:

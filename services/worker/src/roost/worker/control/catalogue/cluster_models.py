@@ -28,6 +28,7 @@ from roost.worker.control.catalogue.entry_check import EntryCheck
 from roost.worker.control.catalogue.model_description import describe
 from roost.worker.control.catalogue.model_fits import ModelFits
 from roost.worker.control.catalogue.reconciler import Reconciler
+from roost.worker.control.catalogue.removed_files import RemovedFiles
 from roost.worker.control.catalogue.source_headers import SourceHeaders
 from roost.worker.control.servers.standby import Standby
 from roost.worker.engines.command.presets import PRESETS
@@ -37,7 +38,6 @@ from roost.worker.model_files.download.hub_access import Uninspected, list_repos
 from roost.worker.model_files.download.hub_pins import read_pin
 from roost.worker.model_files.download.inspection import ReadStart, inspect_source, read_from_web
 from roost.worker.model_files.peers.uploads import UploadReader
-from roost.worker.model_files.store.removal import delete_files, files_only_of
 from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.settings import WorkerSettings
 
@@ -45,7 +45,6 @@ CHECK_S: Final = 2.0
 NO_TURNS_S: Final = 120.0  # without a coordinator; a replaced pod is back sooner
 MAX_FORMER: Final = 8
 LOG_LINES: Final = 200
-DELETE_WAIT_S: Final = 10.0  # for a removed model to be unloaded
 MAX_RECEIPT_BYTES: Final = 1_500_000  # further refusals lose their text
 MAX_ERROR_CHARACTERS: Final = 1500  # of a failed change
 _SHORT_REFUSAL: Final = "refused"
@@ -140,6 +139,8 @@ class ClusterModels:
         self._recipes = runtime.preparation.recipes
         headers = SourceHeaders(lambda entry: self._reader_of(entry.source, is_confined=entry.is_confined))
         self._fits = ModelFits(self._recipes, runtime.core.cache, headers, cluster.details_of, runtime.host)
+        folder = self._settings.models_dir.expanduser()
+        self._removed_files = RemovedFiles(folder, lambda: self._file.catalogue, lambda name: name in runtime.core.catalogue.retired)
         changes.watch(self._confirm)
         reload.watch(self.find_refusals)
         reload.is_shared = self._is_shared
@@ -154,6 +155,7 @@ class ClusterModels:
         finally:
             for task in (waiting, *self._turns.values()):
                 task.cancel()
+            self._removed_files.close()
 
     def _is_shared(self, name: str) -> bool:
         """Return whether the coordinator's file has an entry of this name, as when all processes read one file."""
@@ -282,18 +284,15 @@ class ClusterModels:
         return admin_pb2.WorkerAnswer(text=why, keeps_server=bool(why) and is_owner)
 
     async def _delete_files(self, removed: ConfigEntry) -> admin_pb2.WorkerAnswer:
-        folder, entries = self._settings.models_dir.expanduser(), self._cluster.entries
+        entries = self._cluster.entries
         if self._settings.cluster_models == "off" or any(each.name == removed.name for each in entries):
             return admin_pb2.WorkerAnswer()
+        versions = (removed, *self._cluster.former.pop(removed.name, ()))
         try:
-            files = set()
-            for entry in (removed, *self._cluster.former.pop(removed.name, ())):
-                before = (await asyncio.to_thread(self._file.resolved, [*entries, entry])).catalogue
-                files.update(await asyncio.to_thread(files_only_of, removed.name, before, self._file.catalogue, folder))
-            deleted = await delete_files(sorted(files), folder, DELETE_WAIT_S)
+            earlier = [(await asyncio.to_thread(self._file.resolved, [*entries, entry])).catalogue for entry in versions]
         except OSError as error:
             return admin_pb2.WorkerAnswer(problem=f"{error.filename}: {error.strerror}")
-        return admin_pb2.WorkerAnswer(freed_bytes=deleted.freed_bytes, problem="they are in use" if deleted.in_use else "")
+        return await self._removed_files.delete(removed.name, earlier)
 
     async def _fit_of(self, name: str) -> admin_pb2.ModelFit:
         """Return a model's fit. If what it took to find that changes the worker's verdict, send a receipt first."""
