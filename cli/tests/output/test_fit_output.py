@@ -43,3 +43,11 @@ def test_a_server_that_was_not_seen_on_its_gpu_is_not_said_to_run_there():
 
     assert "on GPUs" in text("gpu")
     assert "on GPUs" not in text("unknown")
+
+
+def test_a_cache_that_can_grow_beside_a_fixed_context_is_named_with_its_limit():
+    def title(cache_tokens):
+        sizes = {"context_tokens": 2048, "max_context_tokens": 2048, "cache_tokens": cache_tokens, "max_cache_tokens": 8192}
+        return list(fit_lines([ModelFit(worker="w", devices=DEVICES, slots=4, **sizes)]))[1]
+
+    assert ("8,192" in title(2048), title(8192).count("8,192")) == (True, 1)

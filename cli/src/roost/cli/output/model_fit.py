@@ -48,6 +48,8 @@ def _shape(fit: ModelFit) -> str:
     limits = [f"{fit.max_slots} slots"] if fit.max_slots > fit.slots else []
     if fit.max_context_tokens > fit.context_tokens:
         limits.append(f"{fit.max_context_tokens:,} tokens")
+    elif fit.max_cache_tokens > fit.cache_tokens:
+        limits.append(f"a KV cache of {fit.max_cache_tokens:,} tokens, if memory allows")
     return f"{state} {slots}{context}" + (f"; grows on demand up to {' or '.join(limits)}" if limits and not fit.refusal else "")
 
 

@@ -1242,6 +1242,7 @@ class ModelFit(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     LACKS_TOOLS_FIELD_NUMBER: _builtins.int
     HAS_TOOLS_FIELD_NUMBER: _builtins.int
+    MAX_CACHE_TOKENS_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
     """The worker's node_id. Empty in a WorkerAnswer."""
     context_tokens: _builtins.int
@@ -1280,6 +1281,8 @@ class ModelFit(_message.Message):
     """True: the model is known to be unable to call tools."""
     has_tools: _builtins.bool
     """True: the model's chat template or its server's parser has tools. If neither field is true, that is unknown."""
+    max_cache_tokens: _builtins.int
+    """The size to which a llama.cpp server's shared KV cache may grow, if memory allows. 0: it has none, or the worker is older."""
     @_builtins.property
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceMemory]:
         """The GPUs first, and RAM last. Empty: see `problem`, or the model runs in a remote server."""
@@ -1307,10 +1310,11 @@ class ModelFit(_message.Message):
         replicas: _builtins.int = ...,
         lacks_tools: _builtins.bool = ...,
         has_tools: _builtins.bool = ...,
+        max_cache_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "device", b"device", "devices", b"devices", "gpu_layers", b"gpu_layers", "gpu_problem", b"gpu_problem", "has_mtp_head", b"has_mtp_head", "has_tools", b"has_tools", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "lacks_tools", b"lacks_tools", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "replicas", b"replicas", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "device", b"device", "devices", b"devices", "gpu_layers", b"gpu_layers", "gpu_problem", b"gpu_problem", "has_mtp_head", b"has_mtp_head", "has_tools", b"has_tools", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "lacks_tools", b"lacks_tools", "layers", b"layers", "max_cache_tokens", b"max_cache_tokens", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "replicas", b"replicas", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

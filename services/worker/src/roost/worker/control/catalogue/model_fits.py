@@ -27,7 +27,7 @@ from roost.worker.model_files.download.hub_models import has_family
 from roost.worker.model_files.store.validation import why_file_unsupported, why_source_unsupported
 from roost.worker.recipes.facts import GgufFile
 from roost.worker.recipes.fit import fit_of
-from roost.worker.recipes.memory import estimate_file_memory
+from roost.worker.recipes.memory import estimate_file_memory, most_cache_tokens
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
 from roost.worker.recipes.servers.sizing import loaded_weights_bytes
@@ -225,6 +225,7 @@ def _fill_in(message: admin_pb2.ModelFit, recipe: ModelRecipe, counted: Holding 
     message.slots, message.max_slots = spec.max_parallel, spec.max_parallel
     message.wanted_slots = recipe.entry.max_parallel
     message.cache_tokens = spec.cache_tokens
+    message.max_cache_tokens = most_cache_tokens(spec) if spec.cache_tokens else 0
     message.lacks_tools = _lacks_tools(recipe)
     message.has_tools = _knows_tools(recipe) and not message.lacks_tools
     if (size := spec.auto_size) is not None:
