@@ -413,6 +413,25 @@ async def test_a_request_gets_the_cache_of_two_cancelled_ones_that_the_server_en
         assert (completed.completion_tokens, running.runtime.core.loads) == (4, 1)
 
 
+@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET])
+@pytest.mark.parametrize("has_grown", [False, True])
+async def test_the_error_for_a_long_prompt_names_the_setting_that_limits_it(tmp_path, monkeypatch, kind, keys, has_grown):
+    if has_grown:
+        model_options = options.ModelOptions
+        monkeypatch.setattr(options, "ModelOptions", lambda sizes, context, _, on_cpu: model_options(sizes, context, 4096, on_cpu))
+    path = TINY_KINDS[kind](tmp_path / "m.gguf", only_words=True, trained=8192)
+    catalogue = f'[models.m]\nsource = "path:{path}"\nlimits.context_tokens = 2048\n{keys}\n'
+    async with worker_with(tmp_path, catalogue, memory="2GB", threads=1) as running:
+        http = HttpRequest(COMPLETIONS, json.dumps({"prompt": words(2100)}).encode())
+        try:
+            events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http))]
+            message = b"".join(event.body for event in events if isinstance(event, HttpChunk)).decode()
+        except InvalidField as error:
+            message = error.problem
+        assert running.runtime.core.cache.get("m").option.tokens == (4096 if has_grown else 2048)
+    assert message.count("limits.context_tokens") == 1, message
+
+
 async def test_requests_survive_a_cache_that_fills_although_they_were_admitted(tmp_path, monkeypatch):
     """Stands for a worker that sees the tokens too late."""
     fits, retried = SlotTable.fits, []

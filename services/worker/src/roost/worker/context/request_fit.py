@@ -25,6 +25,7 @@ from roost.worker.context.overflow import (
 from roost.worker.core.memory.growth import paged_need
 from roost.worker.core.memory.options import NO_NEED, CacheNeed
 from roost.worker.engines.interface import Sampling
+from roost.worker.engines.upstream.errors import with_context_setting
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.kvcache.admission import LONG_TOKENS, Shortage
 
@@ -151,9 +152,10 @@ def error_for_client(loaded: ModelSpec, error: InvalidField) -> InvalidField:
     """Return an engine's rejection, stating the context that the model can grow to if the prompt exceeds that too."""
     if loaded.auto_size is not None and (problem := _with_reachable_context(loaded.auto_size, error.problem)) != error.problem:
         return InvalidField(error.field, problem)
-    if not _exceeds_limit(loaded, error.problem):
-        return error
-    return InvalidField(error.field, with_context(error.problem, loaded.context_limit))
+    problem = with_context(error.problem, loaded.context_limit) if _exceeds_limit(loaded, error.problem) else error.problem
+    if loaded.engine == COMMAND and loaded.cache_tokens and rejected_prompt_tokens(problem) is not None:
+        problem = with_context_setting(loaded, problem)
+    return error if problem == error.problem else InvalidField(error.field, problem)
 
 
 def _with_reachable_context(size: AutoSize, message: str) -> str:

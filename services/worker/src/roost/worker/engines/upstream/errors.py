@@ -48,6 +48,12 @@ def context_setting(spec: ModelSpec) -> str:
     return "the model's setting limits.context_tokens"
 
 
+def with_context_setting(spec: ModelSpec, message: str) -> str:
+    """Add what limits the context to llama.cpp's error for a long prompt, unless it says so already."""
+    setting = context_setting(spec)
+    return message if setting in message else f"{message} (the limit comes from {setting})"
+
+
 def _with_advice(spec: ModelSpec, message: str) -> str:
     """Replace llama.cpp's advice to raise the context where Roost has done so as far as it can."""
     return message.replace(", try increasing it", "; shorten it") if spec.grows_context else message
@@ -70,7 +76,7 @@ def error_for_status(spec: ModelSpec, status: int, message: str, retry_after_s: 
     is_too_large = status == 413 or _TOO_LARGE in message
     if is_too_large or status in (400, 422, 501) or is_client_error(message):
         is_length = is_too_large or any(word in message.lower() for word in ("context", "too long", "length", "exceed"))
-        if spec.engine == LLAMA_SERVER and "context size" in message:
+        if (spec.engine == LLAMA_SERVER or spec.cache_tokens) and "context size" in message:
             what += f": {context_setting(spec)}"
         return InvalidField("prompt" if is_length else "request", what)
     if status in _BUSY:
@@ -146,10 +152,12 @@ def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -
     details = parsed.get("error", parsed) if isinstance(parsed, dict) else None
     if isinstance(details, dict) and not isinstance(details.get("code"), str) and SERVER_SAYS_TOO_LONG.search(message):
         details["code"] = "context_length_exceeded"
-        if spec.engine == LLAMA_SERVER:
+        if spec.engine == LLAMA_SERVER or spec.cache_tokens:
             is_batch = _TOO_LARGE in message and "batch_tokens" in spec.options
             message = _BATCH_ADVICE.sub(r" in the context size (\1 tokens); split it", _with_advice(spec, message))
-            details["message"] = f"{message} (the limit comes from {'options.batch_tokens' if is_batch else context_setting(spec)})"
+            details["message"] = (
+                f"{message} (the limit comes from options.batch_tokens)" if is_batch else with_context_setting(spec, message)
+            )
         elif (advised := _with_advice(spec, message)) != message:
             details["message"] = advised
         body = json.dumps(parsed).encode()
