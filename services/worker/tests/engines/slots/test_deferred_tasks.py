@@ -107,6 +107,18 @@ async def test_a_request_for_all_slots_starts_although_an_erase_is_queued_before
         assert len(await request) == server.count
 
 
+@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), WITHOUT_LIST])
+async def test_an_erase_ends_although_a_request_that_cannot_start_is_queued_before_it(serving, kind, keys):
+    async with serving(kind, keys) as server:
+        await server.occupy(0)
+        request = await server.queue(server.complete(id_slot=0, prompt=[10**6]))  # only its slot checks the tokens
+        erase = await server.queue(server.calls.erase(0))
+        await asyncio.sleep(deferred.CHECKS * deferred.CHECK_S)  # without a list, an empty prompt is then queued too
+        await server.free(0)
+        assert await erase
+        assert "error" in await request
+
+
 async def test_a_slot_whose_save_was_woken_keeps_its_adapters_tokens(serving):
     async with serving("dense", "", has_adapter=True) as server:
         await server.occupy(0, **adapter_fields(0))
@@ -147,3 +159,18 @@ async def test_an_action_is_woken_only_if_the_server_has_passed_it_over_and_can_
             await asyncio.sleep(0)
     tasks.close()
     assert {call.args for call in complete_empty.await_args_list} == ({(0, ADAPTER)} if is_woken else set())
+
+
+async def test_an_empty_prompt_that_waits_for_its_slot_does_not_keep_another_slots_action_waiting():
+    woken = {0: asyncio.Event(), 1: asyncio.Event()}
+
+    async def complete_empty(number, _):
+        woken[number].set()
+        await asyncio.Event().wait()
+
+    tasks = deferred.DeferredTasks(SimpleNamespace(has_request=False), AsyncMock(return_value={}), complete_empty)
+    with tasks.action(0):
+        await woken[0].wait()
+        with tasks.action(1):
+            await woken[1].wait()
+    tasks.close()

@@ -196,5 +196,6 @@ class SlotCalls:
 
 
 def _status_of(slot: Mapping[str, Any]) -> SlotStatus:
-    adapters = tuple((each["id"], each["scale"]) for each in table(slot.get("params")).get("lora") or ())
+    params: Mapping[str, Any] = table(slot.get("params"))
+    adapters = tuple((each["id"], each["scale"]) for each in params.get("lora") or ())
     return SlotStatus(bool(slot["is_processing"]), token_count(slot.get("n_prompt_tokens")), adapters)

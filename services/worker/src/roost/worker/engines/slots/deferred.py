@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from roost.worker.engines.upstream.watch import ServerWatch
@@ -20,7 +20,8 @@ from roost.worker.kvcache.slots import AdapterScales, SlotStatus
 
 CHECK_S: Final = 0.25
 CHECKS: Final = 2  # in a row, since one list of the slots may overtake the response of a task that has just ended
-_UNLISTED: Final = SlotStatus(is_busy=False, tokens=-1)  # if it is busy after all, an empty prompt waits for it
+PROMPT_S: Final = 2.0  # an empty prompt that takes longer may itself have been deferred, so it is withdrawn
+_UNLISTED: Final = SlotStatus(is_busy=False, tokens=-1)  # a server may have its list turned off
 
 Statuses = Mapping[int, SlotStatus]
 
@@ -37,7 +38,6 @@ class DeferredTasks:
         self._watch = watch
         self._list_slots = list_slots
         self._complete_empty = complete_empty
-        self._one_prompt = asyncio.Lock()  # more would only hold connections while their slots are busy
         self._tasks: set[asyncio.Task[None]] = set()
 
     @contextmanager
@@ -74,10 +74,9 @@ class DeferredTasks:
             if not may_wake(statuses, number):
                 return
             checks += _has_read_queue(before, statuses)
-        if self._one_prompt.locked() or not is_waiting():
-            return
-        async with self._one_prompt:
-            await self._complete_empty(number, statuses.get(number, _UNLISTED).adapters)
+        if is_waiting():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._complete_empty(number, statuses.get(number, _UNLISTED).adapters), PROMPT_S)
 
 
 def _can_run_empty_prompt(statuses: Statuses, number: int) -> bool:
