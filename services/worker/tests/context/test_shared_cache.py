@@ -413,6 +413,22 @@ async def test_a_request_gets_the_cache_of_two_cancelled_ones_that_the_server_en
         assert (completed.completion_tokens, running.runtime.core.loads) == (4, 1)
 
 
+async def error_for_prompt(running, count):
+    http = HttpRequest(COMPLETIONS, json.dumps({"prompt": words(count)}).encode())
+    try:
+        events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http))]
+    except InvalidField as error:
+        return error.problem
+    return b"".join(event.body for event in events if isinstance(event, HttpChunk)).decode()
+
+
+@pytest.mark.skipif(not PROGRAM, reason="needs llama-server")
+async def test_the_error_for_a_long_prompt_does_not_name_a_setting_that_the_server_has_lowered(tmp_path):
+    async with serving(tmp_path, keys=f"{PRESET}\nlimits.context_tokens = 4096", trained=1024) as running:
+        message = await error_for_prompt(running, 1100)
+    assert ("1024" in message, "limits.context_tokens" in message) == (True, False), message
+
+
 @pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET])
 @pytest.mark.parametrize("has_grown", [False, True])
 async def test_the_error_for_a_long_prompt_names_the_setting_that_limits_it(tmp_path, monkeypatch, kind, keys, has_grown):
@@ -422,12 +438,7 @@ async def test_the_error_for_a_long_prompt_names_the_setting_that_limits_it(tmp_
     path = TINY_KINDS[kind](tmp_path / "m.gguf", only_words=True, trained=8192)
     catalogue = f'[models.m]\nsource = "path:{path}"\nlimits.context_tokens = 2048\n{keys}\n'
     async with worker_with(tmp_path, catalogue, memory="2GB", threads=1) as running:
-        http = HttpRequest(COMPLETIONS, json.dumps({"prompt": words(2100)}).encode())
-        try:
-            events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http))]
-            message = b"".join(event.body for event in events if isinstance(event, HttpChunk)).decode()
-        except InvalidField as error:
-            message = error.problem
+        message = await error_for_prompt(running, 2100)
         assert running.runtime.core.cache.get("m").option.tokens == (4096 if has_grown else 2048)
     assert message.count("limits.context_tokens") == 1, message
 

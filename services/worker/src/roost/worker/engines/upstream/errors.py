@@ -25,6 +25,7 @@ _BUSY: Final = (429, 503, 529)  # 529 is Anthropic's
 # Messages with which llama-server returns 500 for a client's mistake: oversized embedding inputs, images and malformed JSON.
 _TOO_LARGE: Final = "too large to process"
 _BATCH_ADVICE: Final = re.compile(r"\. increase the physical batch size \(current batch size: (\d+)\)")  # which no client can follow
+_STATED_CONTEXT: Final = re.compile(r"context size \((\d{1,12}) tokens")
 _CLIENT_ERRORS: Final = (
     "input is not supported",
     "Failed to parse messages",
@@ -50,8 +51,16 @@ def context_setting(spec: ModelSpec) -> str:
 
 def with_context_setting(spec: ModelSpec, message: str) -> str:
     """Add what limits the context to llama.cpp's error for a long prompt, unless it says so already."""
-    setting = context_setting(spec)
+    setting = _limit_in(spec, message)
     return message if setting in message else f"{message} (the limit comes from {setting})"
+
+
+def _limit_in(spec: ModelSpec, message: str) -> str:
+    """Name what limits the context that an error states. A separate llama-server lowers the setting instead of rejecting it."""
+    stated = _STATED_CONTEXT.search(message)
+    if spec.engine != LLAMA_SERVER and not spec.grows_context and stated and int(stated[1]) < spec.context_tokens:
+        return "the model's training, or the server's own limit"
+    return context_setting(spec)
 
 
 def _with_advice(spec: ModelSpec, message: str) -> str:
@@ -77,7 +86,7 @@ def error_for_status(spec: ModelSpec, status: int, message: str, retry_after_s: 
     if is_too_large or status in (400, 422, 501) or is_client_error(message):
         is_length = is_too_large or any(word in message.lower() for word in ("context", "too long", "length", "exceed"))
         if (spec.engine == LLAMA_SERVER or spec.cache_tokens) and "context size" in message:
-            what += f": {context_setting(spec)}"
+            what += f": {_limit_in(spec, message)}"
         return InvalidField("prompt" if is_length else "request", what)
     if status in _BUSY:
         return NoCapacity(f"{spec.name}: {what}", retry_after_s)
