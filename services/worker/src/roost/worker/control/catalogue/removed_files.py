@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -13,29 +14,29 @@ from roost.v1 import admin_pb2
 from roost.worker.model_files.store.removal import Deleted, delete_files, files_only_of
 
 DELETE_WAIT_S: Final = 10.0  # for a removed model to be unloaded
-CHECK_S: Final = 1.0
+CHECK_S: Final = 2.0
 
 log = get_logger()
 
 
 class RemovedFiles:
-    """Deletes files in `folder`. `served` returns the present catalogue, and `is_retired` whether a removed model still has requests."""
+    """Deletes files in `folder`. `served` returns the present catalogue, and `has_retired` whether a removed model is still there."""
 
-    def __init__(self, folder: Path, served: Callable[[], Catalogue], is_retired: Callable[[str], bool]) -> None:
+    def __init__(self, folder: Path, served: Callable[[], Catalogue], has_retired: Callable[[], bool]) -> None:
         self._folder = folder
         self._served = served
-        self._is_retired = is_retired
+        self._has_retired = has_retired
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def delete(self, name: str, earlier: Sequence[Catalogue]) -> admin_pb2.WorkerAnswer:
         """Delete the files that only this model of the `earlier` catalogues has needed."""
         try:
-            deleted = await self._delete(name, earlier)
+            deleted = await self._delete(name, earlier, DELETE_WAIT_S)
         except OSError as error:
             return admin_pb2.WorkerAnswer(problem=f"{error.filename}: {error.strerror}")
         problem = "they are in use" if deleted.in_use else ""
-        if deleted.in_use and self._is_retired(name):
-            problem = "it deletes them when the model's requests have ended"
+        if deleted.in_use and self._has_retired():
+            problem = "it deletes them when their requests have ended"
             task = asyncio.create_task(self._delete_after_requests(name, earlier), name=f"delete the files of {name}")
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
@@ -46,16 +47,23 @@ class RemovedFiles:
         for task in self._tasks:
             task.cancel()
 
-    async def _delete(self, name: str, earlier: Sequence[Catalogue]) -> Deleted:
+    async def _delete(self, name: str, earlier: Sequence[Catalogue], wait_s: float) -> Deleted:
         files: set[Path] = set()
         for before in earlier:
             files.update(await asyncio.to_thread(files_only_of, name, before, self._served(), self._folder))
-        return await delete_files(sorted(files), self._folder, DELETE_WAIT_S)
+        return await delete_files(sorted(files), self._folder, wait_s)
 
     async def _delete_after_requests(self, name: str, earlier: Sequence[Catalogue]) -> None:
-        while self._is_retired(name):  # noqa: ASYNC110
-            await asyncio.sleep(CHECK_S)
+        """Try again while a removed model may hold the files. Each try leaves those that a model has come to need."""
+        ends_at = time.monotonic() + DELETE_WAIT_S
+        why = "they are in use"
         try:
-            await self._delete(name, earlier)  # a model that has been added meanwhile keeps its files
+            while time.monotonic() < ends_at:
+                await asyncio.sleep(CHECK_S)
+                if not (await self._delete(name, earlier, 0.0)).in_use:
+                    return
+                if self._has_retired():
+                    ends_at = time.monotonic() + DELETE_WAIT_S
         except OSError as error:
-            log.warning("model_files_not_deleted", model=name, error=str(error))
+            why = str(error)
+        log.warning("model_files_not_deleted", model=name, why=why)
