@@ -174,3 +174,19 @@ async def test_an_empty_prompt_that_waits_for_its_slot_does_not_keep_another_slo
         with tasks.action(1):
             await woken[1].wait()
     tasks.close()
+
+
+async def test_an_empty_prompt_for_a_free_slot_waits_out_a_slow_batch(monkeypatch):
+    monkeypatch.setattr(deferred, "CHECK_S", 0)
+    monkeypatch.setattr(deferred, "PROMPT_S", 0.001)
+    has_run = asyncio.Event()
+
+    async def complete_empty(*_):
+        await asyncio.sleep(50 * deferred.PROMPT_S)
+        has_run.set()
+
+    list_slots = AsyncMock(return_value={0: SlotStatus(False, 40), 1: SlotStatus(True, -1)})
+    tasks = deferred.DeferredTasks(SimpleNamespace(has_request=False), list_slots, complete_empty)
+    with tasks.action(0):
+        await asyncio.wait_for(has_run.wait(), HANG_TIMEOUT_S)
+    tasks.close()

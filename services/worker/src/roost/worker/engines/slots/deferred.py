@@ -20,7 +20,7 @@ from roost.worker.kvcache.slots import AdapterScales, SlotStatus
 
 CHECK_S: Final = 0.25
 CHECKS: Final = 2  # in a row, since one list of the slots may overtake the response of a task that has just ended
-PROMPT_S: Final = 2.0  # an empty prompt that takes longer may itself have been deferred, so it is withdrawn
+PROMPT_S: Final = 2.0  # without a list, an empty prompt may itself be deferred for a busy slot, so it is withdrawn after this time
 _UNLISTED: Final = SlotStatus(is_busy=False, tokens=-1)  # a server may have its list turned off
 
 Statuses = Mapping[int, SlotStatus]
@@ -75,8 +75,9 @@ class DeferredTasks:
                 return
             checks += _has_read_queue(before, statuses)
         if is_waiting():
+            timeout_s = None if statuses else PROMPT_S  # for a free slot it waits out the current batch, however slow that is
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._complete_empty(number, statuses.get(number, _UNLISTED).adapters), PROMPT_S)
+                await asyncio.wait_for(self._complete_empty(number, statuses.get(number, _UNLISTED).adapters), timeout_s)
 
 
 def _can_run_empty_prompt(statuses: Statuses, number: int) -> bool:
