@@ -149,7 +149,7 @@ def totals_line(state: ClusterState) -> str:
     """Summarize the cluster in one line."""
     return (
         f"{state.active_workers} active of {count_text(len(state.workers), 'worker')} · "
-        f"{requests_text(state)} · {count_text(state.joins, 'join')} · "
+        f"{requests_text(state)} · {state.joins} joined a load · "
         f"queue {queued_total(state)}{gpu_total_text(state)} · policy {state.policy or '-'}"
     )
 
