@@ -238,6 +238,24 @@ def test_a_removed_models_download_is_deleted_after_a_response_that_outlasts_the
             eventually(lambda: not downloads(tmp_path))
 
 
+def test_a_removed_models_download_is_deleted_although_its_name_returns_with_another_file(tmp_path):
+    with stub_hub() as hub:
+        for name, trained in (("old", 131_072), ("new", 4096)):
+            hub.publish(f"org/{name}-GGUF", f"{name}-Q8_0.gguf", chat_model(tmp_path / f"{name}.gguf", trained=trained).read_bytes())
+        with serving(tmp_path, str(chat_model(tmp_path / "own/own.gguf").parent), **hub.environment(tmp_path)) as served:
+            served.roost("models", "add", "m", "--cluster", "--source=hf:org/old-GGUF:Q8_0")
+            endless = {"model": "m", "messages": HELLO, "ignore_eos": True, "stream": True, "max_tokens": 130_000}
+            with served.http.stream("POST", "/chat/completions", json=endless) as response:
+                lines = response.iter_lines()
+                next(lines)
+                served.roost("models", "remove", "m")
+                served.roost("models", "add", "m", "--cluster", "--source=hf:org/new-GGUF:Q8_0")
+                assert "old-Q8_0.gguf" in downloads(tmp_path)
+            assert served.complete("m").is_success
+            eventually(lambda: downloads(tmp_path) == ["new-Q8_0.gguf"])
+            assert "m" in {name.removesuffix(":latest") for name in loaded(served)}
+
+
 def test_a_file_loses_a_model_with_its_download_but_not_through_a_variants_name(tmp_path):
     def roost(*words):
         done = subprocess.run([*ROOST, *words], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)

@@ -192,7 +192,7 @@ class WorkerModels:
         hub_cache.make_space = UnnamedFiles(models_dir, hub_cache, lambda: cluster.file.catalogue, cluster.uploaded_sources).make_space
         store.make_space_with(hub_cache.make_space)
         self._fetcher = Fetcher(
-            driver, store, self.file_server, recipes, history, self._peer_copier(settings, cluster), hub_cache=hub_cache
+            driver, store, self.file_server, recipes, history, self._peer_copier(settings, cluster), hub_cache=hub_cache, changes=changes
         )
         self._load_times = SavedLoadTimes(driver, recipes, self._fetcher.cached_bytes, models_dir, (pool.device for pool in pools[1:]))
         gpus = None if monitor is None or machine.gpus is None else GpuLoads(monitor, recipes, machine.gpus, logs)

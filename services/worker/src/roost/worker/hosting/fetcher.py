@@ -25,6 +25,7 @@ from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.store.inventory import FileLease
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.model_files.store.paths import is_built
+from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.recipes.file_facts import weight_files_of
 from roost.worker.recipes.model_recipes import ModelRecipes
 
@@ -53,6 +54,7 @@ class Fetcher:
         peers: PeerFiles | None,
         *,
         hub_cache: HubCache,
+        changes: EntryChanges,
     ) -> None:
         self._peers = peers
         self._driver = driver
@@ -61,6 +63,7 @@ class Fetcher:
         self._hub_cache = hub_cache
         self._server = server
         self._recipes = recipes
+        self._changes = changes
         self._history = history
         self._entries: dict[str, ModelSpec] = {}
         self._specs: dict[str, ModelSpec] = {}  # those of them that may need a fetch
@@ -214,10 +217,17 @@ class Fetcher:
         """Hold file locks, which prevent deletion, for exactly the models that are loaded, asleep, waiting for memory or downloading."""
         cache = self._core.cache
         in_use = {residency.model for residency in (*cache.resident, *cache.waiting)} | self._core.tiers.fetches.keys()
-        for key in [key for key in self._leases if key[0] not in in_use]:
+        for key in [key for key in self._leases if key[0] not in in_use or self._has_left(*key)]:
             self._leases.pop(key).release()
         for name in in_use:
             self._lease(name)
+
+    def _has_left(self, name: str, source: str) -> bool:
+        """Return whether a model has changed to another source, so that no replica, download or failed change needs this one."""
+        entry, recipes = self._entries.get(name), self._recipes
+        if entry is None or entry.source == source or name in self._changes.pending or name in self._core.tiers.fetches:
+            return False
+        return all(recipes.running[replica].entry.source != source for replica in recipes.running_replicas(name))
 
     async def _run_fetch(self, residency: Residency) -> None:
         name, core = residency.name, self._core

@@ -140,7 +140,7 @@ class ClusterModels:
         headers = SourceHeaders(lambda entry: self._reader_of(entry.source, is_confined=entry.is_confined))
         self._fits = ModelFits(self._recipes, runtime.core.cache, headers, cluster.details_of, runtime.host)
         folder = self._settings.models_dir.expanduser()
-        self._removed_files = RemovedFiles(folder, lambda: self._file.catalogue, lambda: bool(runtime.core.catalogue.retired))
+        self._removed_files = RemovedFiles(folder, lambda: self._file.catalogue)
         changes.watch(self._confirm)
         reload.watch(self.find_refusals)
         reload.is_shared = self._is_shared

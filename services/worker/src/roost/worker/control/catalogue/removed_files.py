@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -14,18 +13,20 @@ from roost.v1 import admin_pb2
 from roost.worker.model_files.store.removal import Deleted, delete_files, files_only_of
 
 DELETE_WAIT_S: Final = 10.0  # for a removed model to be unloaded
-CHECK_S: Final = 2.0
+CHECK_S: Final = 2.0  # between tries, at first
+MAX_CHECK_S: Final = 60.0
+BACKOFF: Final = 1.1
+_IN_USE: Final = "they are in use, and it deletes them afterwards unless it stops first"
 
 log = get_logger()
 
 
 class RemovedFiles:
-    """Deletes files in `folder`. `served` returns the present catalogue, and `has_retired` whether a removed model is still there."""
+    """Deletes files in `folder`. `served` returns the present catalogue."""
 
-    def __init__(self, folder: Path, served: Callable[[], Catalogue], has_retired: Callable[[], bool]) -> None:
+    def __init__(self, folder: Path, served: Callable[[], Catalogue]) -> None:
         self._folder = folder
         self._served = served
-        self._has_retired = has_retired
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def delete(self, name: str, earlier: Sequence[Catalogue]) -> admin_pb2.WorkerAnswer:
@@ -34,16 +35,15 @@ class RemovedFiles:
             deleted = await self._delete(name, earlier, DELETE_WAIT_S)
         except OSError as error:
             return admin_pb2.WorkerAnswer(problem=f"{error.filename}: {error.strerror}")
-        problem = "they are in use" if deleted.in_use else ""
-        if deleted.in_use and self._has_retired():
-            problem = "it deletes them when their requests have ended"
-            task = asyncio.create_task(self._delete_after_requests(name, earlier), name=f"delete the files of {name}")
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-        return admin_pb2.WorkerAnswer(freed_bytes=deleted.freed_bytes, problem=problem)
+        if not deleted.in_use:
+            return admin_pb2.WorkerAnswer(freed_bytes=deleted.freed_bytes)
+        task = asyncio.create_task(self._delete_when_free(name, earlier), name=f"delete the files of {name}")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return admin_pb2.WorkerAnswer(freed_bytes=deleted.freed_bytes, problem=_IN_USE)
 
     def close(self) -> None:
-        """Leave the files that still wait for requests."""
+        """Leave the files that are still in use."""
         for task in self._tasks:
             task.cancel()
 
@@ -53,17 +53,12 @@ class RemovedFiles:
             files.update(await asyncio.to_thread(files_only_of, name, before, self._served(), self._folder))
         return await delete_files(sorted(files), self._folder, wait_s)
 
-    async def _delete_after_requests(self, name: str, earlier: Sequence[Catalogue]) -> None:
-        """Try again while a removed model may hold the files. Each try leaves those that a model has come to need."""
-        ends_at = time.monotonic() + DELETE_WAIT_S
-        why = "they are in use"
+    async def _delete_when_free(self, name: str, earlier: Sequence[Catalogue]) -> None:
+        """Try again until no process holds the files. Each try leaves those that a model has come to need."""
+        pause_s = CHECK_S
         try:
-            while time.monotonic() < ends_at:
-                await asyncio.sleep(CHECK_S)
-                if not (await self._delete(name, earlier, 0.0)).in_use:
-                    return
-                if self._has_retired():
-                    ends_at = time.monotonic() + DELETE_WAIT_S
+            while (await self._delete(name, earlier, 0.0)).in_use:
+                await asyncio.sleep(pause_s)
+                pause_s = min(MAX_CHECK_S, pause_s * BACKOFF)
         except OSError as error:
-            why = str(error)
-        log.warning("model_files_not_deleted", model=name, why=why)
+            log.warning("model_files_not_deleted", model=name, why=str(error))
