@@ -89,8 +89,8 @@ KIND: Final = EngineKind(
         "batch_tokens": OptionRule(
             1,
             8192,
-            meaning="Prefill chunk size; smaller chunks stall other streams for less time. Default: 512, or 128 per thread if that is "
-            "less for a dense text model on a CPU. An encoder's inputs must fit in it, so its default is the context length.",
+            meaning="Prefill chunk size. On a CPU, smaller chunks stall other streams for less time. Default: 512, or 128 per thread if "
+            "that is less for a dense text model on a CPU. An encoder's inputs must fit in it, so its default is the context length.",
         ),
         "chat_template": OptionRule(meaning="A Jinja chat template, without `tojson(sort_keys=true)`. Default: the file's."),
         "n_gpu_layers": OptionRule(0, 10_000, meaning="Layers to run on GPUs. Default: as many as fit."),
