@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from placement_cases import GB, MODELS, timings, worker
 
 from roost.cluster.errors import NoCapacity, NoWorkers
@@ -94,3 +95,15 @@ def test_a_full_model_gets_a_replica_although_its_workers_other_server_is_idle()
     for number in range(40):
         decider.schedule(PlacementRequest(f"r{number}", "llama-7b", may_queue=True), 10.0 + number / 100)
     assert [(each.node_id, each.model) for each in decider.effects() if isinstance(each, LoadEffect)] == [("idle", "llama-7b")]
+
+
+@pytest.mark.parametrize("now", [0.1, 0.3], ids=["before its expected end", "after its expected end"])
+def test_a_request_stays_queued_for_a_busy_replica_while_another_loads(now: float) -> None:
+    """The load may be late or fail, and a request that was sent to it would wait although the replica has become free."""
+    decider = Decider(ClusterView(catalogue=MODELS), SchedulerConfig("d", can_send_commands=True), rng=random.Random(1))
+    report(decider, 0.0, **serving(llama_7b=64))
+    report(decider, 0.0, "restarted", loading={"llama-7b": 0.2})
+    assert isinstance(decider.schedule(PlacementRequest("r", "llama-7b", may_queue=True), now), Ticket)
+    report(decider, 0.4, **serving(llama_7b=63), sequence=2)
+    decider.handle_timer(0.5)
+    assert [each.result.worker_id for each in decider.effects() if isinstance(each, ResultEffect)] == ["w"]

@@ -46,7 +46,7 @@ class LateBinding:
             may_be_flood = request.tenant is not None and not queue_state.is_outnumbered
             is_due = queue_state.is_due and not (may_be_flood and _has_loads(candidate) and self._fleet.rules.apply("tenant-binding"))
             return None if is_due else self._defer_load(request, queue_state, candidate, cost)
-        begins_at_once = not (cost.queue_s or cost.load_s or queue_state.backlog)
+        begins_at_once = request.model in candidate.ready and not (cost.queue_s or queue_state.backlog)
         if queue_state.is_for_load or (begins_at_once and host.reserved.by_model.keys() <= host.state.models.keys()):
             return None
         deferral = self._defer_for_slot(request, queue_state, candidate, cost)
@@ -106,7 +106,8 @@ class LateBinding:
             return Deferral(EVICTION_POLL_S, cost)
         if queue_state.backlog:  # requests ahead in the queue go first
             return Deferral(max(self._tuning.lookahead_s, cost.queue_s), cost)
-        if cost.load_s and self._is_ready_for(request):  # stay queued for whichever replica is free first
+        # Stay queued for whichever replica is free first. A load with no expected time left may still be late, or fail.
+        if request.model not in candidate.ready and self._is_ready_for(request):
             return Deferral(max(self._tuning.lookahead_s, min(cost.queue_s, cost.load_s)), cost)
         if cost.queue_s <= self._tuning.lookahead_s:
             return None
