@@ -37,9 +37,10 @@ async def test_files_are_deleted_once_they_are_free_unless_a_model_needs_them(tm
     assert (bool(asked[0]), deleted) == (True, [[] if added else asked[0]])
 
 
-async def test_a_file_that_cannot_be_deleted_once_it_is_free_is_logged(tmp_path, monkeypatch):
-    monkeypatch.setattr(removed_files, "delete_files", AsyncMock(side_effect=[Deleted(0, [tmp_path / "m.gguf"]), PermissionError()]))
+@pytest.mark.parametrize(("outcome", "event"), [(Deleted(7, []), "model_files_deleted"), (PermissionError(), "model_files_not_deleted")])
+async def test_the_outcome_of_a_late_deletion_is_logged(tmp_path, monkeypatch, outcome, event):
+    monkeypatch.setattr(removed_files, "delete_files", AsyncMock(side_effect=[Deleted(0, [tmp_path / "m.gguf"]), outcome]))
     files = removed_files.RemovedFiles(tmp_path, lambda: Catalogue(()))
     with capture_logs() as logs:
         await files.delete("m", [catalogue_of("m")])
-        await eventually(lambda: [line for line in logs if line["event"] == "model_files_not_deleted"])
+        await eventually(lambda: [line for line in logs if line["event"] == event])

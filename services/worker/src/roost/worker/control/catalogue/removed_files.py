@@ -57,7 +57,12 @@ class RemovedFiles:
         """Try again until no process holds the files. Each try leaves those that a model has come to need."""
         pause_s = CHECK_S
         try:
-            while (await self._delete(name, earlier, 0.0)).in_use:
+            while True:
+                deleted = await self._delete(name, earlier, 0.0)
+                if deleted.freed_bytes:
+                    log.info("model_files_deleted", model=name, size_bytes=deleted.freed_bytes, why="the model was removed")
+                if not deleted.in_use:
+                    return
                 await asyncio.sleep(pause_s)
                 pause_s = min(MAX_CHECK_S, pause_s * BACKOFF)
         except OSError as error:
