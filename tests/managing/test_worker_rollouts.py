@@ -25,10 +25,10 @@ START = (
 
 
 class Pods(Cluster):
-    def write_models(self, flag="good", more=""):
+    def write_models(self, flag="good", more="", file="models.toml"):
         command = json.dumps(["sh", "-c", START, "{port}", flag])
         (self.folder / "new.toml").write_text(f'[models.chat]\ncommand = {command}\nsize = "100MB"\n{more}\n')
-        (self.folder / "new.toml").replace(self.folder / "models.toml")
+        (self.folder / "new.toml").replace(self.folder / file)
 
     def coordinator(self, *flags):
         self.start("coordinator", "--models=models.toml", *flags)
@@ -198,6 +198,27 @@ def test_a_change_of_a_shared_file_takes_turns_and_a_bad_one_reaches_one_replica
     wait_until(lambda: sorted(map(len, map(pods.starts, ("w-0", "w-1")))) == [1, 2])
     pods.write_models("better")
     wait_until(lambda: pods.starts("w-0")[-1] == pods.starts("w-1")[-1] == "better")
+
+
+def test_an_undo_that_reaches_one_worker_late_does_not_restart_the_last_replica(pods):
+    """Kubernetes updates each pod's copy of a ConfigMap at another time."""
+    pods.write_models(file="late.toml")
+    two_workers(pods, "w-0", names=["w-0"])
+    pods.worker("w-1", f"--coordinator-port={pods.ports['coordinator']}", "--models=late.toml")
+    pods.load("w-1")
+    (pods.folder / "w-0/hold").touch()
+    pods.write_models("bad")
+    wait_until(lambda: "model_unloaded" in pods.log("w-0"))
+    pods.write_models("bad", file="late.toml")
+    wait_until(lambda: "changed=['chat']" in pods.log("w-1"))
+    pods.write_models()
+    wait_until(lambda: pods.log("w-0").count("changed=['chat']") == 2)
+    assert pods.roost("generate", "chat", "Hi", "--max-tokens=1").returncode == 0
+    pods.write_models(file="late.toml")
+    wait_until(lambda: pods.log("w-1").count("changed=['chat']") == 2)
+    (pods.folder / "w-0/hold").unlink()
+    wait_until(lambda: pods.starts("w-0") == ["good", "good"])
+    assert "model_unloaded" not in pods.log("w-1")
 
 
 def test_a_gateway_is_ready_only_with_its_keys_and_stops_only_once_its_records_are_stored(pods):

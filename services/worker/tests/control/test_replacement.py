@@ -2,7 +2,7 @@ import time
 
 import pytest
 
-from roost.v1.messages_pb2 import MODEL_PHASE_READY, WorkerLoadReport
+from roost.v1.messages_pb2 import MODEL_PHASE_LOADING, MODEL_PHASE_READY, WorkerLoadReport
 from roost.worker.control.restarts import replacement
 
 
@@ -15,5 +15,22 @@ async def test_a_change_waits_for_a_blocked_worker_that_owes_the_model_and_has_f
     async def list_peers():
         return {"w-1": reports.pop(0)}
 
-    await replacement.wait_for_rollout("chat", {"chat": ("w-1", time.monotonic())}, list_peers)
+    await replacement.wait_for_other_replica("chat", {"chat": ("w-1", time.monotonic())}, list_peers, lambda _: True)
+    assert 3 - len(reports) == polls
+
+
+@pytest.mark.parametrize(
+    ("is_serving", "is_draining", "polls"),
+    [(True, False, 3), (False, False, 1), (True, True, 1)],
+    ids=["last-replica", "no-replica-here", "the-other-stops"],
+)
+async def test_a_change_of_the_last_replica_waits_until_another_workers_load_has_ended(monkeypatch, is_serving, is_draining, polls):
+    monkeypatch.setattr(replacement, "CHECK_S", 0)
+    loading = WorkerLoadReport(models=[{"name": "chat", "phase": MODEL_PHASE_LOADING}], draining=is_draining)
+    reports = [loading, loading, WorkerLoadReport()]  # the load fails
+
+    async def list_peers():
+        return {"w-1": reports.pop(0)}
+
+    await replacement.wait_for_other_replica("chat", {}, list_peers, lambda _: is_serving)
     assert 3 - len(reports) == polls

@@ -32,7 +32,7 @@ from roost.worker.control.resources.ram_setup import ram_setup
 from roost.worker.control.resources.read_ahead import ReadAhead
 from roost.worker.control.resources.saved_sizes import SavedSizes
 from roost.worker.control.resources.spare_keeper import SpareKeeper
-from roost.worker.control.restarts.replacement import wait_for_rollout
+from roost.worker.control.restarts.replacement import wait_for_other_replica
 from roost.worker.control.servers.adoption import Adoption
 from roost.worker.control.servers.server_contexts import ServerContexts
 from roost.worker.control.servers.server_ownership import ServerOwnership
@@ -235,7 +235,7 @@ class WorkerModels:
         self.reload = CatalogueReload(cluster.file, driver, recipes, changes, self.reconciler, self._forget_failures)
         self._cluster_models = ClusterModels(cluster, runtime, changes, self.reconciler, self.reload, self._sync.standby)
         list_peers = partial(self.list_peers, with_suspects=False)
-        self._cluster_models.before_turn = lambda model: wait_for_rollout(model, runtime.stands_in_for, list_peers)
+        self._cluster_models.before_turn = lambda model: wait_for_other_replica(model, runtime.stands_in_for, list_peers, self._is_serving)
         self._gpu_changes = GpuChanges(driver, recipes, monitor, self.reconciler, self._forget_failures)
         self.gpu_health.watch(self._gpu_changes.apply)
         self._saved_sizes = SavedSizes(recipes, core.sizer, models_dir, (pool.device for pool in pools[1:]))
@@ -320,6 +320,9 @@ class WorkerModels:
     async def list_peers(self, *, with_suspects: bool = True) -> dict[str, state_pb2.WorkerLoadReport]:
         """Return the reports of the other live workers, by name."""
         return await self.ownership.peer_reports(self._links(), with_suspects=with_suspects)
+
+    def _is_serving(self, model: str) -> bool:
+        return bool(self._driver.core.cache.serving(model))
 
     def _record_saving(self, model: str, token_bytes: int, checkpoint_tokens: int) -> None:
         self._driver.core.times.record_saving(model, token_bytes, checkpoint_tokens)

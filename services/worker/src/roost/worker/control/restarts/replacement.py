@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from roost.cluster.readiness import BLOCKED, LEAVING, READY, RESTORING, pool_of
@@ -52,8 +52,13 @@ class StopOrder:
         return bool(at_risk) and any(now - seen_at < RETURN_S for _, seen_at in self._ahead.values())
 
 
-async def wait_for_rollout(model: str, stands_in_for: Mapping[str, tuple[str, float]], list_peers: ListPeers) -> None:
-    """Wait while this worker has a model's only ready replica because of another worker's rollout. A restart would take the model down."""
+async def wait_for_other_replica(
+    model: str, stands_in_for: Mapping[str, tuple[str, float]], list_peers: ListPeers, is_serving: Callable[[str], bool]
+) -> None:
+    """Wait while this worker has a model's only ready replica and another is on its way. A restart would take the model down.
+
+    The other worker is in a rollout, or is loading the model. Its load holds no turn if an undo has reached its file before this one's.
+    """
     absent, seen_at = stands_in_for.get(model, ("", -math.inf))
     while True:
         peers = await list_peers()
@@ -63,14 +68,20 @@ async def wait_for_rollout(model: str, stands_in_for: Mapping[str, tuple[str, fl
         if away:
             absent, seen_at = away[0], time.monotonic()
         elif (absent in peers and not peers[absent].draining) or time.monotonic() - seen_at > STAND_IN_S:
-            return
+            is_loading = any(_holds(each, model) and not each.draining for each in peers.values())
+            if not (is_loading and is_serving(model)):
+                return
         await asyncio.sleep(CHECK_S)
+
+
+def _holds(report: WorkerLoadReport, model: str) -> bool:
+    return any(each.name == model for each in report.models)
 
 
 def _holds_or_owes(report: WorkerLoadReport, model: str) -> bool:
     if report.readiness in (RESTORING, BLOCKED) and not report.owed_models:  # gossip does not say which
         return True
-    return any(each.name == model for each in report.models) or model in report.owed_models.split("\n")
+    return _holds(report, model) or model in report.owed_models.split("\n")
 
 
 async def replace_replicas(
