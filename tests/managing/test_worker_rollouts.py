@@ -200,7 +200,8 @@ def test_a_change_of_a_shared_file_takes_turns_and_a_bad_one_reaches_one_replica
     wait_until(lambda: pods.starts("w-0")[-1] == pods.starts("w-1")[-1] == "better")
 
 
-def test_an_undo_that_reaches_one_worker_late_does_not_restart_the_last_replica(pods):
+@pytest.mark.parametrize("has_failed", [False, True], ids=["during-the-trial", "after-its-failure"])
+def test_an_undo_that_reaches_one_worker_late_does_not_restart_its_replica(pods, has_failed):
     """Kubernetes updates each pod's copy of a ConfigMap at another time."""
     pods.write_models(file="late.toml")
     two_workers(pods, "w-0", names=["w-0"])
@@ -211,12 +212,15 @@ def test_an_undo_that_reaches_one_worker_late_does_not_restart_the_last_replica(
     wait_until(lambda: "model_unloaded" in pods.log("w-0"))
     pods.write_models("bad", file="late.toml")
     wait_until(lambda: "changed=['chat']" in pods.log("w-1"))
+    if has_failed:
+        (pods.folder / "w-0/hold").unlink()
+        wait_until(lambda: pods.log("w-0").count("model_loaded") == 2)
     pods.write_models()
     wait_until(lambda: pods.log("w-0").count("changed=['chat']") == 2)
     assert pods.roost("generate", "chat", "Hi", "--max-tokens=1").returncode == 0
     pods.write_models(file="late.toml")
     wait_until(lambda: pods.log("w-1").count("changed=['chat']") == 2)
-    (pods.folder / "w-0/hold").unlink()
+    (pods.folder / "w-0/hold").unlink(missing_ok=True)
     wait_until(lambda: pods.starts("w-0") == ["good", "good"])
     assert "model_unloaded" not in pods.log("w-1")
 
