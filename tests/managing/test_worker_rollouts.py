@@ -200,28 +200,45 @@ def test_a_change_of_a_shared_file_takes_turns_and_a_bad_one_reaches_one_replica
     wait_until(lambda: pods.starts("w-0")[-1] == pods.starts("w-1")[-1] == "better")
 
 
-@pytest.mark.parametrize("has_failed", [False, True], ids=["during-the-trial", "after-its-failure"])
-def test_an_undo_that_reaches_one_worker_late_does_not_restart_its_replica(pods, has_failed):
-    """Kubernetes updates each pod's copy of a ConfigMap at another time."""
+def edit_file_of(pods, name, flag):
+    """Only w-0 shares the coordinator's file, since Kubernetes updates each pod's copy of a ConfigMap at another time."""
+    edits = pods.log(name).count("changed=['chat']")
+    pods.write_models(flag, file="models.toml" if name == "w-0" else "late.toml")
+    wait_until(lambda: pods.log(name).count("changed=['chat']") > edits)
+    pods.roost("state").check_returncode()  # it takes long enough for a wrong turn to show
+
+
+def hold_trial_on_first_worker(pods, flag):
     pods.write_models(file="late.toml")
     two_workers(pods, "w-0", names=["w-0"])
     pods.worker("w-1", f"--coordinator-port={pods.ports['coordinator']}", "--models=late.toml")
     pods.load("w-1")
     (pods.folder / "w-0/hold").touch()
-    pods.write_models("bad")
+    edit_file_of(pods, "w-0", flag)
     wait_until(lambda: "model_unloaded" in pods.log("w-0"))
-    pods.write_models("bad", file="late.toml")
-    wait_until(lambda: "changed=['chat']" in pods.log("w-1"))
-    if has_failed:
-        (pods.folder / "w-0/hold").unlink()
-        wait_until(lambda: pods.log("w-0").count("model_loaded") == 2)
-    pods.write_models()
-    wait_until(lambda: pods.log("w-0").count("changed=['chat']") == 2)
+    edit_file_of(pods, "w-1", flag)
+
+
+@pytest.mark.parametrize("flag", ["good", "better"], ids=["undo", "correction"])
+def test_a_worker_whose_file_is_late_does_not_try_the_entry_that_has_failed(pods, flag):
+    hold_trial_on_first_worker(pods, "bad")
+    (pods.folder / "w-0/hold").unlink()
+    wait_until(lambda: pods.log("w-0").count("model_loaded") == 2)
+    for name in ("w-0", "w-1"):
+        edit_file_of(pods, name, flag)
+    wait_until(lambda: pods.starts("w-0")[-1] == pods.starts("w-1")[-1] == flag)
+    assert "model_load_failed" not in pods.log("w-1")
+
+
+@pytest.mark.parametrize("undone", ["bad", "other"])
+def test_an_undo_during_a_trial_and_a_bad_edit_after_it_leave_the_last_replica_up(pods, undone):
+    hold_trial_on_first_worker(pods, undone)
+    for flag in ("good", "bad"):
+        for name in ("w-0", "w-1"):
+            edit_file_of(pods, name, flag)
+    (pods.folder / "w-0/hold").unlink()
+    wait_until(lambda: "model_change_failed" in pods.log("w-0") and pods.state_of("w-0")["loaded_models"])
     assert pods.roost("generate", "chat", "Hi", "--max-tokens=1").returncode == 0
-    pods.write_models(file="late.toml")
-    wait_until(lambda: pods.log("w-1").count("changed=['chat']") == 2)
-    (pods.folder / "w-0/hold").unlink(missing_ok=True)
-    wait_until(lambda: pods.starts("w-0") == ["good", "good"])
     assert "model_unloaded" not in pods.log("w-1")
 
 

@@ -1,3 +1,4 @@
+import math
 import time
 
 import pytest
@@ -20,11 +21,14 @@ async def test_a_change_waits_for_a_blocked_worker_that_owes_the_model_and_has_f
 
 
 @pytest.mark.parametrize(
-    ("is_serving", "is_draining", "polls"),
-    [(True, False, 3), (False, False, 1), (True, True, 1)],
-    ids=["last-replica", "no-replica-here", "the-other-stops"],
+    ("is_serving", "is_draining", "limit_s", "polls"),
+    [(True, False, math.inf, 3), (False, False, math.inf, 1), (True, True, math.inf, 1), (True, False, 0.0, 1)],
+    ids=["last-replica", "no-replica-here", "the-other-stops", "no-undo-has-come"],
 )
-async def test_a_change_of_the_last_replica_waits_until_another_workers_load_has_ended(monkeypatch, is_serving, is_draining, polls):
+async def test_a_change_of_the_last_replica_waits_until_another_workers_load_has_ended(
+    monkeypatch, is_serving, is_draining, limit_s, polls
+):
+    monkeypatch.setattr(replacement, "EDIT_SPREAD_S", limit_s)
     monkeypatch.setattr(replacement, "CHECK_S", 0)
     loading = WorkerLoadReport(models=[{"name": "chat", "phase": MODEL_PHASE_LOADING}], draining=is_draining)
     reports = [loading, loading, WorkerLoadReport()]  # the load fails

@@ -18,6 +18,7 @@ SERVED_FILE: Final = "served-models.toml"  # the catalogue that `roost serve` wr
 DEFINED_IN: Final = "defined_in"  # among the details of an entry in a coordinator's file: its path
 LISTED_IN: Final = "listed_in"  # among the details of a hub model in that file: its path
 QUOTAS: Final = ("tokens_per_day", "tokens_per_month")  # among the settings of a key
+EDIT_SPREAD_S: Final = 120.0  # for an edit to reach each worker's copy of a models.toml; Kubernetes takes about a minute
 MAX_SETTINGS_CHARACTERS: Final = 100_000  # fits a long chat template
 MAX_NESTING: Final = 16  # settings need 3 levels; far more would exhaust the stack of whatever walks them
 

@@ -127,6 +127,7 @@ class ModelChange(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     PREVIOUS_FIELD_NUMBER: _builtins.int
+    ENTRY_DIGEST_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """The model's name."""
     worker: _builtins.str
@@ -135,6 +136,8 @@ class ModelChange(_message.Message):
     """"waiting" for its turn, "downloading", "draining" its running requests, "loading", or "failed": it keeps the previous settings."""
     error: _builtins.str
     """Why the change has failed. Empty: it has not."""
+    entry_digest: _builtins.str
+    """Identifies the new entry, if that is in the worker's own models.toml. Only in a receipt."""
     @_builtins.property
     def previous(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What each changed setting was, such as "limits.parallel was 4"."""
@@ -147,10 +150,11 @@ class ModelChange(_message.Message):
         stage: _builtins.str = ...,
         error: _builtins.str = ...,
         previous: _abc.Iterable[_builtins.str] | None = ...,
+        entry_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "model", b"model", "previous", b"previous", "stage", b"stage", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry_digest", b"entry_digest", "error", b"error", "model", b"model", "previous", b"previous", "stage", b"stage", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,6 +15,7 @@ from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed
 from roost.cluster.lineage import Lineage
 from roost.cluster.values import attributes
 from roost.coordinator.admin.turns import next_turn
+from roost.coordinator.admin.withdrawn_entries import WithdrawnEntries
 from roost.service.auth.callers import caller, check_worker_identity
 from roost.service.auth.roles import Role
 from roost.service.config.codec import change_from_wire
@@ -26,7 +27,6 @@ WORKER, GATEWAY = Role.WORKER.value, Role.GATEWAY.value
 REMEMBER_S: Final = 3600.0  # how long a subscriber that has disconnected is listed
 NAME_GATEWAYS_S: Final = 86_400.0  # how long a revocation names a gateway that has disconnected
 RECONNECT_S: Final = 2.0  # for gateways and workers to find a new leader
-UNDO_S: Final = 120.0  # for an edit to reach each worker's copy of a models.toml; Kubernetes takes about a minute
 MAX_SUBSCRIBERS: Final = 50_000
 MAX_LISTED_CHANGES: Final = 5000
 MAX_DEFERRED: Final = 100
@@ -55,8 +55,8 @@ class ConfigSubscriber:
     refusals: Mapping[str, str] = field(default_factory=dict)
     standby: Mapping[str, str] = field(default_factory=dict)  # apart from refusals, since a change may hand a server over
     changes: Mapping[str, ModelChange] = field(default_factory=dict)  # by model
+    digests: Mapping[str, str] = field(default_factory=dict)  # of those changes' entries that are in its own file
     turns: set[str] = field(default_factory=set)  # the models for which it has a turn, but still reports waiting
-    undone: set[str] = field(default_factory=set)  # the models whose waiting change another worker has seen fail and be undone
     left_at: float | None = None
     outbox: list[WatchConfigResponse] = field(default_factory=list)
     answers: dict[int, asyncio.Future[WorkerAnswer]] = field(default_factory=dict)
@@ -72,6 +72,7 @@ class Subscribers:
         self._parts: dict[str, _Part] = {}
         self._deferred: dict[str, list[WorkerQuery]] = {}  # by worker
         self._changing: set[ConfigSubscriber] = set()  # the connected workers that have changes
+        self._withdrawn = WithdrawnEntries(self._give_turn)
         self.has_new_gateway = asyncio.Event()
         self._serial = 0
         self._lineage = Lineage()
@@ -240,38 +241,29 @@ class Subscribers:
 
     def _set_changes(self, worker: ConfigSubscriber, reported: Sequence[admin_pb2.ModelChange]) -> None:
         """Record a worker's progress with its changes, and give the turns that this frees."""
+        self._set_digests(worker, {each.model: each.entry_digest for each in reported if each.entry_digest})
         before, worker.changes = worker.changes, {each.model: change_from_wire(each, worker.hello.name) for each in reported}
-        waiting = {model for model, change in worker.changes.items() if change.stage == WAITING}
-        worker.turns &= waiting
-        worker.undone &= waiting
+        worker.turns &= {model for model, change in worker.changes.items() if change.stage == WAITING}
         if worker.changes:
             self._changing.add(worker)
         else:
             self._changing.discard(worker)
         for model in {*before, *worker.changes}:
-            if model not in worker.changes and before[model].stage == FAILED and worker.left_at is None:
-                self._wait_for_undo(model)
             self._give_turn(model)
 
-    def _wait_for_undo(self, model: str) -> None:
-        """Give no turn for a while to the workers whose own file may still have the entry that has failed."""
-        if not any(each.name == model and not each.revision for each in self._parts[WORKER].entries):
-            return
-        waiting = [each for each in self._changing if model in each.changes and each.changes[model].stage == WAITING]
-        for each in waiting:
-            each.undone.add(model)
-        asyncio.get_running_loop().call_later(UNDO_S, self._end_wait_for_undo, model, waiting)
-
-    def _end_wait_for_undo(self, model: str, workers: Sequence[ConfigSubscriber]) -> None:
-        for each in workers:
-            each.undone.discard(model)
-        self._give_turn(model)
+    def _set_digests(self, worker: ConfigSubscriber, digests: Mapping[str, str]) -> None:
+        for model, digest in worker.digests.items():
+            if digests.get(model) != digest and worker.changes[model].stage == FAILED and worker.left_at is None:
+                self._withdrawn.add(model, digest, worker.hello.name)
+        for model, digest in digests.items():
+            self._withdrawn.see(model, digest, worker.hello.name)
+        worker.digests = digests
 
     def _give_turn(self, model: str) -> None:
         involved = {each.hello.name: each for each in self._changing if model in each.changes}
         granted = [name for name, each in involved.items() if model in each.turns or self.is_behind(each)]
-        changes = [each.changes[model] for each in involved.values() if model not in each.undone or model in each.turns]
-        if (name := next_turn(changes, granted)) is not None:
+        outdated = [name for name, each in involved.items() if self._withdrawn.has(model, each.digests.get(model, ""))]
+        if (name := next_turn([each.changes[model] for each in involved.values()], granted, outdated)) is not None:
             involved[name].turns.add(model)
             involved[name].outbox.append(WatchConfigResponse(turn=model))
             involved[name].has_news.set()

@@ -7,11 +7,12 @@ from collections.abc import Collection, Sequence
 from roost.cluster.config_entries import WAITING, ModelChange
 
 
-def next_turn(changes: Sequence[ModelChange], granted: Collection[str]) -> str | None:
+def next_turn(changes: Sequence[ModelChange], granted: Collection[str], outdated: Collection[str]) -> str | None:
     """Return the worker that may begin, given one model's changes and the workers that have a turn but have not said so yet.
 
-    Replicas change one at a time, and none begins after a failure, so a bad entry restarts at most one.
+    Replicas change one at a time, and none begins after a failure, so a bad entry restarts at most one. The files of the `outdated`
+    workers have yet to get the undo or correction of such an entry.
     """
-    if not changes or any(each.stage != WAITING or each.worker in granted for each in changes):
+    if any(each.stage != WAITING or each.worker in granted for each in changes):
         return None
-    return min(each.worker for each in changes)
+    return min((each.worker for each in changes if each.worker not in outdated), default=None)

@@ -60,8 +60,10 @@ class EntryChanges:
         before, running = self.pending.pop(name, None), recipes.running_of(name)
         if before is not None:
             worked = before.worked
-        elif running is not None and (is_ready or is_loading):
-            worked = running.entry  # a load may yet succeed, and its requests must not fail for the change
+        elif running is not None and is_ready:
+            worked = running.entry
+        elif running is not None and is_loading:  # the load may yet succeed, and its requests must not fail for the change
+            worked = recipes[name].entry  # not the load's own entry, which may have been undone
         else:
             worked = entry
         if not differences(worked, entry):

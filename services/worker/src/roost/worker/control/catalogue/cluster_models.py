@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import os
 import time
@@ -222,7 +223,12 @@ class ClusterModels:
             self._cluster.follower.confirm(self)
 
     def receipt(self) -> admin_pb2.ConfigReceipt:
-        """Say which models this worker cannot serve, and how far it is with their changes."""
+        """Say which models this worker cannot serve, and how far it is with their changes.
+
+        A receipt without a model's change gives its turn back, so the worker then stops waiting to take that turn.
+        """
+        for name in self._turns.keys() - self._changes.pending.keys():
+            self._turns.pop(name).cancel()
         presets = [name for name in PRESETS if self._cluster.check.is_installed(self._file.own, name)]
         receipt, size_bytes = admin_pb2.ConfigReceipt(presets=presets), 0
         for reasons, field in ((self._refusals, receipt.refusals), (self._standby_reasons(), receipt.standby)):
@@ -235,8 +241,14 @@ class ClusterModels:
             ):  # else it is of another entry than the cluster's
                 error = without_secrets(change.error)[:MAX_ERROR_CHARACTERS].encode("utf-8", "replace").decode()
                 previous = map(previous_value, differences(change.worked, change.wanted))
-                receipt.changes.add(model=name, stage=self._reconciler.stage_of(name), error=error, previous=previous)
+                stage = self._reconciler.stage_of(name)
+                receipt.changes.add(model=name, stage=stage, error=error, previous=previous, entry_digest=self._digest_of(name))
         return receipt
+
+    def _digest_of(self, name: str) -> str:
+        """Return a digest of a model's entry in the worker's own file, or "" if the coordinator distributes it."""
+        table = None if self._file.is_builtin else self._file.own.tables.get((MODEL, name))
+        return "" if table is None else hashlib.sha256(json.dumps(table, sort_keys=True, default=str).encode()).hexdigest()[:16]
 
     def _standby_reasons(self) -> dict[str, str]:
         """Return the coordinator's models whose server another worker owns, and that reason."""

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+from roost.cluster.config_entries import EDIT_SPREAD_S
 from roost.cluster.readiness import BLOCKED, LEAVING, READY, RESTORING, pool_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1.coordinator_pb2 import ReplaceReplicasRequest
@@ -58,8 +59,10 @@ async def wait_for_other_replica(
     """Wait while this worker has a model's only ready replica and another is on its way. A restart would take the model down.
 
     The other worker is in a rollout, or is loading the model. Its load holds no turn if an undo has reached its file before this one's.
+    The wait for a load ends once that undo would have come.
     """
     absent, seen_at = stands_in_for.get(model, ("", -math.inf))
+    undone_by = time.monotonic() + EDIT_SPREAD_S
     while True:
         peers = await list_peers()
         if any(ready_count(each, model) and each.readiness != LEAVING and not each.draining for each in peers.values()):
@@ -69,7 +72,7 @@ async def wait_for_other_replica(
             absent, seen_at = away[0], time.monotonic()
         elif (absent in peers and not peers[absent].draining) or time.monotonic() - seen_at > STAND_IN_S:
             is_loading = any(_holds(each, model) and not each.draining for each in peers.values())
-            if not (is_loading and is_serving(model)):
+            if not (is_loading and is_serving(model) and time.monotonic() < undone_by):
                 return
         await asyncio.sleep(CHECK_S)
 
