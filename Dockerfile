@@ -16,7 +16,7 @@ ARG SERVICE=coordinator
 ARG GPU=""
 
 # ---- shared by all images: build tools, package metadata and code ----
-FROM python:3.13-slim-trixie AS tools
+FROM python:3.15-slim-trixie AS tools
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /build
 COPY constraints.txt deploy/docker/build-shell.sh ./
@@ -33,11 +33,9 @@ ARG COMPILED=false
 RUN case "${COMPILED:-false}" in \
     true | false) echo "${COMPILED:-false}" ;; \
     *) echo "COMPILED must be true or false, not '$COMPILED'" >&2; exit 1 ;; esac >is-compiled
-# The official base image has Python's headers. A replacement with Debian's Python needs python3-dev.
 # hadolint ignore=DL3008
 RUN if grep -q true is-compiled; then \
     apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev && \
-    { [ -e /usr/local/include/python3.13/Python.h ] || apt-get install --yes --no-install-recommends python3-dev; } && \
     rm -rf /var/lib/apt/lists/* && tools/bin/pip install --no-cache-dir --constraint constraints.txt mypy setuptools; fi
 COPY README.md LICENSE source/
 COPY scripts source/scripts
@@ -67,7 +65,7 @@ COPY --from=code /build/wheels wheels
 RUN tools/bin/uv pip install --quiet --python /opt/roost/bin/python --no-cache --compile-bytecode --no-deps --no-index --reinstall wheels/*.whl
 
 # ---- runtime image ----
-FROM python:3.13-slim-trixie AS runtime
+FROM python:3.15-slim-trixie AS runtime
 RUN groupadd --gid 10001 roost && useradd --uid 10001 --gid roost --no-create-home --home-dir /tmp --shell /usr/sbin/nologin roost && \
     install --directory --owner roost --group roost /var/lib/roost/models /var/lib/roost/state
 # The Compose cluster's files are copied, because a clone's own may not be readable by the user roost.
@@ -86,7 +84,7 @@ LABEL org.opencontainers.image.title="roost-$SERVICE" \
       org.opencontainers.image.description="Routes inference requests to the worker that already holds the model." \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.revision="$REVISION" \
-      org.opencontainers.image.base.name="docker.io/library/python:3.13-slim-trixie"
+      org.opencontainers.image.base.name="docker.io/library/python:3.15-slim-trixie"
 USER 10001:10001
 WORKDIR /var/lib/roost
 STOPSIGNAL SIGTERM

@@ -36,10 +36,9 @@ help: ## list the targets
 setup: $(STAMP) ## create .venv with all dependencies; the CLI is .venv/bin/roost
 
 # Install only what `make run` and its printed client example need, so that the first run starts sooner.
-$(RUNNABLE): constraints.txt pyproject.toml
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Roost needs Python 3.11 or newer; this is $$($(PYTHON) --version). Select one with: make PYTHON=/path/to/python3.12 $(MAKECMDGOALS)" >&2; exit 1; }
+$(RUNNABLE): .python-version constraints.txt pyproject.toml
 	@echo "setting up $(VENV) (first run only, about a minute)"
-	@[ -x $(BIN)/python ] || $(PYTHON) -m venv $(VENV) || { echo "the venv module is missing; on Debian and Ubuntu: apt install python3-venv" >&2; exit 1; }
+	@scripts/create_venv.sh $(PYTHON) $(VENV)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --upgrade pip uv
 	@scripts/install.sh $(VENV) --constraint constraints.txt --editable ".[cli,coordinator,gateway,gossip,llamacpp,worker]" openai
 	@touch $@

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 DASHBOARDS: Final = Path(__file__).parent.parent / "deploy/grafana/dashboards"
-PACKAGES: Final = ("@grafana/schema@13.2.3", "typescript@5.9.3")
+PACKAGES: Final = ("@grafana/schema@13.2.3", "typescript@7.1.2")
 PANEL_TYPES: Final = {"stat": "Stat", "state-timeline": "StateTimeline", "table": "Table", "text": "Text", "timeseries": "TimeSeries"}
 # The schema has enums where JSON has their values. Its generic types lack the fields of Prometheus's queries and variables.
 PREAMBLE: Final = """
@@ -55,7 +55,7 @@ def main() -> None:
     tools = Path(sys.argv[1], "-".join(PACKAGES).replace("@", "").replace("/", "-")).absolute()
     compiler = tools / "node_modules/.bin/tsc"
     if not compiler.exists():
-        npm = shutil.which("npm") or sys.exit("checking the dashboards needs npm; install Node.js, such as with: apt install npm")
+        npm = shutil.which("npm") or sys.exit("checking the dashboards needs npm; install Node.js 26")
         install = [npm, "install", "--prefix", str(tools), "--no-audit", "--no-fund", "--loglevel", "error", *PACKAGES]
         subprocess.run(install, check=True, stdout=subprocess.DEVNULL)
     sources = []

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # install_model_servers.sh [SERVER...]: install the model servers that tests/real_servers and bench/worker/bench_swapping.py run.
-# Servers: ollama llama.cpp whisper.cpp (with micromamba), transformers mlserver (from PyPI).
+# Servers: ollama llama.cpp whisper.cpp (with micromamba), transformers mlserver (from PyPI, with micromamba's Python or $PYTHON).
 # smolvlm is a model with its projector, which llama.cpp's converter makes from the Hugging Face hub; it needs transformers.
 # Clients: inspect, grpcurl, and the coding agents codex claude opencode (with npm).
 # The default is all of them, about 4 GB, without the agents if npm is missing.
@@ -15,8 +15,9 @@ from_conda_forge() {
   micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$@"
 }
 
+# The servers get an older Python than Roost's, because MLServer and the CPU builds of torch and vLLM need it.
 from_pypi() {
-  "${PYTHON:-python3}" -m venv "$prefix"
+  "${PYTHON:-$folder/python3.11/bin/python3.11}" -m venv "$prefix"
   # torch comes first and through pip, whose configuration may select a CPU build. uv installs the rest faster.
   if [[ $1 == torch==* ]]; then "$prefix/bin/pip" install --quiet --disable-pip-version-check --no-compile --no-deps "$1"; fi
   "$(dirname "$0")/install.sh" "$prefix" "$@"
@@ -60,6 +61,7 @@ if [ $# -eq 0 ]; then
   if command -v npm >/dev/null; then set -- "$@" codex claude opencode; fi
 fi
 for server in "$@"; do
+  case $server in transformers | mlserver | inspect) [ -n "${PYTHON:-}" ] || install python3.11 from_conda_forge python=3.11 ;; esac
   case $server in
     ollama) install ollama from_conda_forge 'ollama=0.24.0=cpu*' ;;
     llama.cpp) install llama-server from_conda_forge 'llama.cpp=9222=cpu*' ;;

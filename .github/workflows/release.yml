@@ -17,10 +17,12 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with: {python-version-file: .python-version}
       - name: Check that the tag is the package's version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
       - run: python3 scripts/check_release.py
-      - run: pipx run build
+      - run: pipx run --python python3 build
       - uses: actions/upload-artifact@v6
         with: {name: plain, path: dist}
 

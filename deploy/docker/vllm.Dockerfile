@@ -5,11 +5,14 @@
 ARG VLLM_TAG=v0.32.0
 FROM vllm/vllm-openai:${VLLM_TAG}
 USER 0
-# Roost gets its own virtual environment, because its pins conflict with vLLM's.
+# Roost gets its own Python and virtual environment, because vLLM's Python is older and their pins conflict.
 COPY . /opt/roost-source
-RUN bash /opt/roost-source/deploy/docker/build-shell.sh 'uv venv --quiet --python python3 /opt/roost && \
-    uv pip install --quiet --python /opt/roost/bin/python --no-cache --compile-bytecode --constraint /opt/roost-source/constraints.txt \
+RUN bash /opt/roost-source/deploy/docker/build-shell.sh 'uv venv --quiet --python python3 /tmp/tools && \
+    uv pip install --quiet --python /tmp/tools/bin/python --no-cache --constraint /opt/roost-source/constraints.txt uv && \
+    UV_PYTHON_INSTALL_DIR=/opt/roost-python /tmp/tools/bin/uv venv --quiet --no-cache --python 3.15 /opt/roost && \
+    /tmp/tools/bin/uv pip install --quiet --python /opt/roost/bin/python --no-cache --compile-bytecode --constraint /opt/roost-source/constraints.txt \
     "/opt/roost-source[cli,traces,worker]"' && \
+    rm -rf /tmp/tools && \
     groupadd --gid 10001 roost && \
     useradd --uid 10001 --gid roost --no-log-init --no-create-home --home-dir /var/lib/roost/models --shell /usr/sbin/nologin roost && \
     install --directory --owner roost --group roost /var/lib/roost/models

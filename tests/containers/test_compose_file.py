@@ -337,7 +337,7 @@ def test_third_party_images_are_pinned(services: dict[str, Service]) -> None:
         if not service["image"].startswith("roost-"):
             assert re.search(r":v?\d+\.\d+\.\d+$", service["image"]), name
     bases = set(re.findall(r"^FROM (python\S*)", (WORKSPACE / "Dockerfile").read_text(), re.MULTILINE))
-    assert bases == {"python:3.13-slim-trixie"}
+    assert bases == {"python:3.15-slim-trixie"}
 
 
 def test_no_image_is_built_with_a_model(services: dict[str, Service]) -> None:

@@ -60,7 +60,7 @@ def test_an_image_runs_as_a_fixed_user_who_owns_only_the_folders_for_volumes(sta
 
 def test_packages_come_from_wheels_and_not_from_a_checkout(stack: Stack) -> None:
     where = in_image(stack, "roost-coordinator", "python", "-c", "import roost.coordinator as it; print(it.__file__)")
-    assert where.strip() == "/opt/roost/lib/python3.13/site-packages/roost/coordinator/__init__.py"
+    assert where.strip() == "/opt/roost/lib/python3.15/site-packages/roost/coordinator/__init__.py"
 
 
 def test_images_stop_by_sigterm_and_say_whether_they_are_healthy(stack: Stack) -> None:

@@ -1,27 +1,12 @@
 """The Lease client accepts the CAs of old clusters, and still verifies the API server's chain, host name and dates."""
 
 import ssl
-import sys
 import urllib.error
 
 import pytest
 from api_server import account_in, serving, write_old_style_certificates
 
 from roost.coordinator.lease.kubernetes import ApiServer
-
-
-@pytest.fixture(autouse=True)
-def strict_by_default(monkeypatch):
-    """Give older Pythons the default verification flags of Python 3.13, which the images run."""
-    create = ssl.create_default_context
-
-    def create_strict(**arguments):
-        context = create(**arguments)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-        return context
-
-    if sys.version_info < (3, 13):
-        monkeypatch.setattr(ssl, "create_default_context", create_strict)
 
 
 def create_lease(folder):

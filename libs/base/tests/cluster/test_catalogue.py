@@ -172,11 +172,6 @@ def test_an_empty_catalogue_is_a_catalogue() -> None:
         ("[models.a]\nengine = \u201cx\u201d", r"'\u201c'"),
         ("[models.llama3:8b]\n", '[models."llama3:8b"]'),
         ("[models.a]\nexact = True\n", "true or false"),
-        pytest.param(
-            "[models.a]\nlimits = { parallel = 1, }\n",
-            "comma",
-            marks=pytest.mark.skipif(sys.version_info >= (3, 15), reason="this Python reads TOML 1.1, which allows the comma"),
-        ),
         ('[models.a]\nsource = "path:C:\\models\\x.gguf"\n', "needs single quotes"),
         ("[models.a]\nengine = simulated\n", "quotes"),
         ("[models.a]\u00a0", r"'\xa0'"),

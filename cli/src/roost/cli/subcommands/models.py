@@ -317,8 +317,6 @@ def _resolve(file: Path, field: str = "models") -> Path:
     try:
         target = file.resolve()
         is_loop, is_special = target.is_symlink(), target.exists() and not target.is_file()
-    except RuntimeError:  # symlink loop; Python 3.13+ does not raise
-        is_loop = is_special = True
     except OSError as error:
         raise InvalidField(field, f"{file} cannot be read: {error.strerror}") from error
     if is_loop:

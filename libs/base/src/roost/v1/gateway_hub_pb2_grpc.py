@@ -5,7 +5,7 @@ import warnings
 
 from roost.v1 import gateway_hub_pb2 as roost_dot_v1_dot_gateway__hub__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -13,7 +13,6 @@ _HINTS: Final = (
     ),
     (re.compile(r"(?<=^\[models\.)[^\"'\]]*[^\w.\"'\]-][^\"'\]]*(?=\])"), 'this name needs quotes: [models."{0}"]'),
     (re.compile(r"(?<==)\s*(?:True|False)\b"), "write true or false, in lower case"),
-    (re.compile(r"=\s*\{\s*$|,\s*\}"), "an inline table must be on one line, with no trailing comma"),
     (re.compile(r"\"[^\"]*\\[^\"]*\""), "a string with backslashes needs single quotes"),
     (re.compile(r"(?<==)\s*[0-9][0-9.]*(?:,[0-9]| ?[A-Za-z])"), 'a number with a unit or commas needs quotes, such as "5m" or "1,000"'),
     (re.compile(r"(?<==)\s*[A-Za-z~/.][^\"']*$"), "a string needs quotes"),

@@ -19,20 +19,11 @@ from roost.worker.engines.interface import Sampling
 from roost.worker.engines.seeds import token_seed
 
 GREEDY_BELOW: Final = 1e-3  # dividing the logits by a lower temperature would overflow
-_PENALTIES_NEED_VOCABULARY: Final = not version("cyllama").startswith("0.2.")  # Python 3.11 only has cyllama 0.2
 UNFINISHED: Final = "\ufffd"  # how an incomplete UTF-8 character decodes
 
 _CACHE_TYPES: Final = {0: "f32", 1: "f16", 8: "q8_0", 30: "bf16"}  # ggml type ids of KV cache data types
 _FLASH_ATTENTION: Final = {-1: "auto", 0: "off", 1: "on"}
 _ANCHOR: Final = "a"  # detokenising drops a leading space unless a letter precedes it
-
-
-class _Model(llama_cpp.LlamaModel):  # type: ignore[misc]
-    """A workaround for cyllama 0.2 (llama.cpp's Python binding), whose `get_logits` reads an `n_vocab` that its model class lacks."""
-
-    @property
-    def n_vocab(self) -> int:
-        return int(self.get_vocab().n_vocab)
 
 
 class WrongModel(ValueError):
@@ -49,7 +40,7 @@ class Weights:
         self.context_tokens = context_tokens
         self.batch_tokens = min(batch_tokens, context_tokens)
         self._threads, self._prefill_threads = threads, prefill_threads
-        self._model = _Model(str(path), llama_cpp.LlamaModelParams())
+        self._model = llama_cpp.LlamaModel(str(path), llama_cpp.LlamaModelParams())
         self._vocabulary = self._model.get_vocab()
         self._check()
         self._anchor = self._vocabulary.tokenize(_ANCHOR, False, False)
@@ -158,9 +149,8 @@ class Sampler:
         self._history: list[int] = []
         self._base = llama_cpp.LlamaSampler(llama_cpp.LlamaSamplerChainParams())
         if sampling.has_penalties:
-            vocabulary = (weights.vocabulary_tokens,) if _PENALTIES_NEED_VOCABULARY else ()
             penalties = sampling.repeat_penalty, sampling.frequency_penalty, sampling.presence_penalty
-            self._base.add_penalties(*vocabulary, weights.context_tokens, *penalties)
+            self._base.add_penalties(weights.vocabulary_tokens, weights.context_tokens, *penalties)
         if self._is_greedy:
             self._base.add_greedy()
             return
