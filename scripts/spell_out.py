@@ -79,17 +79,21 @@ def _write_methods(cls: ast.ClassDef, lines: list[str]) -> None:
     if decorator not in ("value", "dataclass(slots=True)", "dataclass(eq=False, slots=True)"):
         raise ValueError(f"{cls.name}: @{decorator} is not supported; exclude its module from compilation")
     lines[cls.decorator_list[0].lineno - 1] = f"@mypyc_attr(free_list_len=1, acyclic={_is_data(cls)})" + (
-        "" if cls.bases else "\n@dataclass(init=False, eq=False)"
+        "" if _is_generic(cls) else "\n@dataclass(init=False, eq=False)"
     )
-    for each in cls.body if cls.bases else ():  # a generic dataclass fails at import, so it becomes a plain class
+    for each in cls.body if _is_generic(cls) else ():  # a generic dataclass fails at import, so it becomes a plain class
         if isinstance(each, ast.AnnAssign):
             lines[each.lineno - 1] = lines[each.lineno - 1].partition(" = ")[0]
     lines[(cls.end_lineno or 0) - 1] += "".join(f"\n    {method}" for method in _methods(cls, decorator))
 
 
+def _is_generic(cls: ast.ClassDef) -> bool:
+    return bool(cls.bases or cls.type_params)
+
+
 def _is_data(cls: ast.ClassDef) -> bool:
     annotations = " ".join(ast.unparse(each.annotation) for each in cls.body if isinstance(each, ast.AnnAssign))
-    return not cls.bases and _DATA.issuperset(re.findall(r"\w+", annotations))
+    return not _is_generic(cls) and _DATA.issuperset(re.findall(r"\w+", annotations))
 
 
 def _methods(cls: ast.ClassDef, decorator: str) -> Iterator[str]:
@@ -98,7 +102,7 @@ def _methods(cls: ast.ClassDef, decorator: str) -> Iterator[str]:
     if any(isinstance(each, ast.FunctionDef) and each.name == "__post_init__" for each in cls.body):
         steps.append("self.__post_init__()")
     yield f"def __init__(self, {', '.join(each.parameter for each in fields)}) -> None: {'; '.join(steps) or 'pass'}"
-    if cls.bases:
+    if _is_generic(cls):
         yield f"__match_args__: ClassVar = {tuple(each.name for each in fields)}"
     if "eq=False" in decorator:
         return

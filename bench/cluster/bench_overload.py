@@ -77,7 +77,7 @@ class OverloadCaller:
                 async for event in events:
                     if isinstance(event, Token):
                         token_times.append(time.monotonic())  # the stream may fail
-        except (CallTimedOut, GenerationInterrupted):
+        except CallTimedOut, GenerationInterrupted:
             self.ended["cut"] += 1
         except RoostError as error:
             self.ended["rejected"] += 1

@@ -17,7 +17,7 @@ import tempfile
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from bench_rpc import Caller, Sample
 from rich.console import Console
@@ -34,7 +34,7 @@ from roost.service.tls import TlsFiles
 
 SECRET: Final = 0o600
 TRUST_DOMAIN: Final = "roost"
-AuthVariant: TypeAlias = AuthMode | Literal["header"]  # "header" sends a token to the TLS server, which ignores it
+type AuthVariant = AuthMode | Literal["header"]  # "header" sends a token to the TLS server, which ignores it
 # Each variant's baseline and label.
 COMPARED: Final[dict[AuthVariant, tuple[AuthVariant, str]]] = {
     "plain": ("plain", "plaintext, no authentication"),

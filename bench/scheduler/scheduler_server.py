@@ -20,7 +20,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final, Literal, TypeAlias, get_args
+from typing import Final, Literal, get_args
 
 import grpc
 from google.protobuf.message import Message
@@ -71,7 +71,7 @@ from roost.v1.scheduler_pb2 import ScheduleStreamRequest as StreamRequest
 from roost.v1.scheduler_pb2 import ScheduleStreamResponse as StreamResponse
 from roost.v1.scheduler_pb2_grpc import add_SchedulerServicer_to_server
 
-Handler: TypeAlias = "grpc.RpcMethodHandler[object, object]"
+type Handler = grpc.RpcMethodHandler[object, object]
 Context = grpc.aio.ServicerContext[object, object]
 
 MODELS: Final = tuple(f"model-{number:02}" for number in range(20))
@@ -81,7 +81,7 @@ TIMINGS: Final = MappingProxyType({name: ModelTiming(service_time_s=0.05, load_t
 TOKENS: Final = 1000  # per response, as in cpp/echo.cc
 REPORT_S: Final = 1.0  # same interval as real workers
 # "mtls" requires a certificate, "roles" a certificate with a role, "tokens" a bearer token
-AuthMode: TypeAlias = Literal["plain", "tls", "mtls", "roles", "tokens"]
+AuthMode = Literal["plain", "tls", "mtls", "roles", "tokens"]
 ECHO: Final = "roost.v1.Inference"  # reuses method names that clients are authorized to call
 
 

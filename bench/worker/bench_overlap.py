@@ -49,7 +49,7 @@ SENTENCE_TOKENS = 12
 HTTP = httpx.Client(timeout=TIMEOUT_S, trust_env=False, limits=httpx.Limits(max_connections=None, max_keepalive_connections=0))
 
 
-def stream(url: str, text: str, tokens: int) -> Generator[str, None, None]:
+def stream(url: str, text: str, tokens: int) -> Generator[str]:
     """Yield the pieces of a chat's answer, which has exactly `tokens` tokens."""
     body = {"model": "m", "messages": [{"role": "user", "content": text}], "max_tokens": tokens}
     body |= {"temperature": 0, "ignore_eos": True, "stream": True}

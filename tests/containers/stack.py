@@ -16,7 +16,6 @@ import urllib.request
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from hang_timeout import HANG_TIMEOUT_S
 from unique_ports import free_port
@@ -36,8 +35,6 @@ STARTS = 3
 COMMAND_DEADLINE_S = HANG_TIMEOUT_S
 POLL_S = 0.5
 
-T = TypeVar("T")
-
 
 def run(
     *command: str, deadline_s: float = COMMAND_DEADLINE_S, environment: Mapping[str, str] | None = None
@@ -55,7 +52,7 @@ def succeed(*command: str, deadline_s: float = COMMAND_DEADLINE_S, environment: 
     return done.stdout
 
 
-def eventually(check: Callable[[], T | None], *, what: str, deadline_s: float = HANG_TIMEOUT_S) -> T:
+def eventually[T](check: Callable[[], T | None], *, what: str, deadline_s: float = HANG_TIMEOUT_S) -> T:
     """Poll `check` until it returns something other than None. The observed state is external and sends no notifications."""
     ends = time.monotonic() + deadline_s
     while time.monotonic() < ends:

@@ -102,7 +102,7 @@ def all_live(stack: Stack, *, through: str = "") -> bool | None:
     """Return True if the target responds and sees all workers. A newly started target may not respond yet."""
     try:
         return stack.state(through).active_workers == len(WORKERS) or None
-    except (ClusterUnreachable, CallTimedOut):
+    except ClusterUnreachable, CallTimedOut:
         return None
 
 

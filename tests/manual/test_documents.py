@@ -12,7 +12,6 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeAlias
 
 import httpx
 import pytest
@@ -35,7 +34,7 @@ SERVE = [command for command in COMMANDS if command.startswith("roost serve")]
 WITH_COORDINATOR = [command for command in COMMANDS if re.match("roost (?!up |serve)", command)]
 CURL = [command for command in COMMANDS if command.startswith("curl ")]
 GRPCURL = [command for command in COMMANDS if command.startswith("grpcurl ")]
-Running: TypeAlias = tuple[subprocess.Popen[str], dict[str, str], list[str]]  # process, client environment, output lines
+type Running = tuple[subprocess.Popen[str], dict[str, str], list[str]]  # process, client environment, output lines
 FIRST_ANSWER_S = 300.0  # the first run prepares the model
 MODEL = "smollm2-135m-instruct"  # the model that the pages use
 needs_real_model = pytest.mark.skipif(

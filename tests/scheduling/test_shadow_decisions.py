@@ -56,8 +56,8 @@ async def sidecar_that_knows(*workers: str) -> AsyncIterator[str]:
     settings = GossipSettings(node_id="worker-2", port=0, grpc_port=0, metrics_port=0)
     async with sidecar(settings) as running, open_channel(address := f"127.0.0.1:{running.grpc_port}") as channel:
         call = gossip_pb2_grpc.GossipStub(channel).Publish(timeout=HANG_TIMEOUT_S)
-        for worker in workers:
-            own = report(worker, epoch=1, sequence=1, memory_capacity_bytes=CAPACITY, catalogue=catalogue(**SIZES))
+        for name in workers:
+            own = report(name, epoch=1, sequence=1, memory_capacity_bytes=CAPACITY, catalogue=catalogue(**SIZES))
             await call.write(gossip_pb2.PublishRequest(report=own))
             assert isinstance(await call.read(), gossip_pb2.PublishResponse)
         yield address
@@ -71,8 +71,8 @@ async def test_a_sidecar_that_does_not_know_where_the_model_is_has_the_regret_of
         cluster.worker("worker-1", ready=["sim-a"], memory_capacity_bytes=CAPACITY) as holder,
         cluster.worker("worker-2", memory_capacity_bytes=CAPACITY) as other,
     ):
-        for worker, ready in ((holder, ["sim-a"]), (other, [])):
-            await worker.report(catalogue=catalogue(**SIZES), ready=ready, memory_capacity_bytes=CAPACITY)
+        for each, ready in ((holder, ["sim-a"]), (other, [])):
+            await each.report(catalogue=catalogue(**SIZES), ready=ready, memory_capacity_bytes=CAPACITY)
         await cluster.await_state(lambda state: all(worker.report.sequence == 2 for worker in state.workers))
         assert await metric(cluster, "roost_decision_regret_seconds_count") == 0
         await holder.report(address, ready=["sim-a"], memory_capacity_bytes=CAPACITY)

@@ -8,15 +8,13 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 import fork_server
 from hang_timeout import HANG_TIMEOUT_S
 
-T = TypeVar("T")
 
-
-def eventually(check: Callable[[], T], timeout_s: float = HANG_TIMEOUT_S) -> T:
+def eventually[T](check: Callable[[], T], timeout_s: float = HANG_TIMEOUT_S) -> T:
     """Poll `check` until its result is true, and return the result."""
     deadline = time.monotonic() + timeout_s
     while not (result := check()):

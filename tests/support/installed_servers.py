@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 import psutil
@@ -34,14 +34,12 @@ from sklearn import datasets, tree
 joblib.dump(tree.DecisionTreeClassifier(random_state=0).fit(*getattr(datasets, f"load_{sys.argv[1]}")(return_X_y=True)), sys.argv[2])
 """
 
-T = TypeVar("T")
-
 
 def missing(*programs: str) -> list[str]:
     return [program for program in programs if not shutil.which(program, path=SEARCH_PATH)]
 
 
-def eventually(probe: Callable[[], T]) -> T:
+def eventually[T](probe: Callable[[], T]) -> T:
     """Poll until `probe` returns a true value, and return it."""
     deadline = time.monotonic() + HANG_TIMEOUT_S
     while not (result := probe()):

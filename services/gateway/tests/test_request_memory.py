@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import Iterator
-from typing import TypeVar
 
 import grpc
 import httpx
@@ -22,7 +21,6 @@ from roost.gateway.requests.request import ServedRequest
 from roost.service.rpc.channels import open_channel
 from roost.v1 import inference_pb2, inference_pb2_grpc
 
-T = TypeVar("T")
 PROMPT = "x" * 1_000_000
 
 
@@ -34,7 +32,7 @@ def without_collector() -> Iterator[None]:
     gc.enable()
 
 
-def live_objects(kind: type[T]) -> list[T]:
+def live_objects[T](kind: type[T]) -> list[T]:
     """List live objects by type(): isinstance() would make the official client's lazy proxies import their modules."""
     return [each for each in gc.get_objects() if type(each) is kind]
 

@@ -60,7 +60,7 @@ class Call:
 class Servers:
     """One machine's servers. They reject a prompt that exceeds the context, and suffer the scenario's noise and mishaps."""
 
-    fleet: "Fleet"
+    fleet: Fleet
     number: int
     batching: BatchingTiming = field(init=False)
 

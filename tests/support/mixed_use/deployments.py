@@ -146,7 +146,7 @@ class Deployment:
             httpx.get(f"{self.url}/health", trust_env=False, timeout=HANG_TIMEOUT_S)
             for port in self.sidecar_ports:
                 socket.create_connection(("127.0.0.1", port), HANG_TIMEOUT_S).close()
-        except (RoostError, httpx.TransportError, ConnectionError):
+        except RoostError, httpx.TransportError, ConnectionError:
             return False
         current = [each for each in subscribers if each.is_connected and not each.is_behind]
         live = [each for each in workers if each.liveness is Liveness.LIVE and not each.state.is_draining]

@@ -156,7 +156,7 @@ class LlamaProcess:
                 written = file.write_bytes(json.dumps(slot.tokens).encode())
                 return {"n_saved": len(slot.tokens), "n_written": written, "timings": {"save_ms": 1000 * seconds}}
             slot.tokens = json.loads(self._lent if file.is_symlink() else file.read_bytes())
-        except (OSError, TypeError, ValueError):
+        except OSError, TypeError, ValueError:
             slot.tokens = []
             return {"error": {"code": 400, "message": "Unable to restore slot", "type": "invalid_request_error"}}
         return {"n_restored": len(slot.tokens), "timings": {"restore_ms": 1000 * seconds}}

@@ -156,7 +156,7 @@ def _parse_value(text: str) -> object:
         return text
     try:
         return tomlkit.value(text).unwrap()
-    except (ParseError, ValueError):
+    except ParseError, ValueError:
         return text
 
 

@@ -121,7 +121,7 @@ def has_role(path: Path, role: Role) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (OSError, ValueError, x509.ExtensionNotFound):
+    except OSError, ValueError, x509.ExtensionNotFound:
         return False
     identities = names.get_values_for_type(x509.UniformResourceIdentifier)
     return any(re.match(f"spiffe://[^/]+/{role.value}/", identity) for identity in identities)

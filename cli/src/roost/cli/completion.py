@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from roost.client import RoostClient
 
 COMPLETION_TIMEOUT_S: Final = 2.0  # longest acceptable wait for tab completion
-
-T = TypeVar("T")
 
 
 def models(context: typer.Context, incomplete: str) -> list[str]:
@@ -40,7 +38,7 @@ def requests(context: typer.Context, incomplete: str) -> list[str]:
     return [name for name in names if name.startswith(incomplete)]
 
 
-def _query_cluster(context: typer.Context, query: Callable[[RoostClient], Awaitable[T]]) -> T | None:
+def _query_cluster[T](context: typer.Context, query: Callable[[RoostClient], Awaitable[T]]) -> T | None:
     """Run `query` for tab completion, using the connection options typed so far. Return None on error."""
     given = {name: context.params.get(name) for name in inspect.signature(connection_of).parameters}
 

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from roost.client.client import RoostClient
 from roost.cluster.errors import UnknownModel
 from roost.cluster.models.aliases import spelled
 from roost.cluster.models.listing import owners_of
 
-T = TypeVar("T")
 
-
-async def in_any_case(client: RoostClient, name: str, call: Callable[[str], Awaitable[T]]) -> T:
+async def in_any_case[T](client: RoostClient, name: str, call: Callable[[str], Awaitable[T]]) -> T:
     """Return the result of `call` for a model's name or, if that is unknown, for the one name that differs from it only in case."""
     try:
         return await call(name)

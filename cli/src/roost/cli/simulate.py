@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 from itertools import cycle
 from pathlib import Path
 from time import monotonic, process_time
-from typing import Annotated, NamedTuple, NoReturn, TypeVar
+from typing import Annotated, NamedTuple, NoReturn
 
 import typer
 from rich.table import Table
@@ -49,7 +49,6 @@ DURATION_S = 60.0
 AGENTS_DURATION_S = 1800.0  # long enough for conversations to fill the caches
 AGENT_PROMPT_TOKENS = 400_000  # the longest that leaves space for a response in the default server's cache
 
-_Timed = TypeVar("_Timed", TraceRow, TracedRequest)
 
 EXAMPLES = """Examples:
 
@@ -264,7 +263,9 @@ def _plan_replay(
     return _Replay(duration_s, trace, trace.models, skew_of(requests_in(trace.conversations)))
 
 
-def _reshaped(recorded: Sequence[_Timed], mapping: str, models: int, speed: float, duration_s: float) -> list[_Timed]:
+def _reshaped[Timed: (TraceRow, TracedRequest)](
+    recorded: Sequence[Timed], mapping: str, models: int, speed: float, duration_s: float
+) -> list[Timed]:
     rows = [row for row in scaled(recorded, speed) if row.arrival_s <= duration_s]
     if not rows:
         _usage_error(f"--trace: has no request within the first {duration_s:g} s; increase --duration or --speed")

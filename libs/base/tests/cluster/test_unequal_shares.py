@@ -18,7 +18,7 @@ def holding(*sizes, cards=()):
 def test_it_gets_gpus_whenever_some_order_of_them_holds_it(cards, shares):
     free = FreeMemory(100, 100, cards)
     chosen = free.gpus_for(wanted := holding(*shares))
-    assert (chosen is not None) == any(all(map(int.__le__, shares, each)) for each in permutations(cards, len(shares)))
+    assert (chosen is not None) == any(all(map(int.__le__, shares, each, strict=False)) for each in permutations(cards, len(shares)))
     if chosen is not None:
         before = sum(cards)
         free.give(wanted.on(chosen), -1)

@@ -174,13 +174,13 @@ class StateIsTheOwners:
             raise Violation(f"{now:.3f} {replica} differs from its owner's {original}")
 
 
-def disagreements(cluster: Cluster[D]) -> list[str]:
+def disagreements[D](cluster: Cluster[D]) -> list[str]:
     """List the violations of convergence: each running node must see exactly the running nodes and their state."""
     running = {host.name: host for host in cluster.running()}
     return [problem for host in running.values() for problem in _disagreements_of(host, running)]
 
 
-def _disagreements_of(host: Host[D], running: dict[str, Host[D]]) -> list[str]:
+def _disagreements_of[D](host: Host[D], running: dict[str, Host[D]]) -> list[str]:
     node = host.node
     if node is None:
         return []

@@ -8,7 +8,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from roost.gossip.protocol.config import Address, Config, StateParameters, SwimParameters
 from roost.gossip.protocol.events import ClusterJoined, Event, LeaveCompleted, MemberChanged
@@ -21,7 +21,7 @@ D = TypeVar("D")
 
 
 @dataclass(slots=True)
-class Host(Generic[D]):
+class Host[D]:
     """A machine: it has a clock of its own and, while its process runs, a node."""
 
     name: str
@@ -45,7 +45,7 @@ class Watcher(Protocol[D]):
     def observe(self, cluster: Cluster[D], host: Host[D]) -> None: ...
 
 
-class Cluster(Generic[D]):
+class Cluster[D]:
     """Runs hosts until a given time. The same seed and the same calls give the same trace, byte for byte."""
 
     def __init__(

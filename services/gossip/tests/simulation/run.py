@@ -6,7 +6,6 @@ import math
 import random
 from collections import Counter
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from roost.gossip.protocol.config import Address, StateParameters, SwimParameters
 from roost.gossip.protocol.messages import Packet, StreamMessage
@@ -28,8 +27,6 @@ from .checkers import (
 )
 from .cluster import Cluster, Host
 from .network import NetworkConditions
-
-D = TypeVar("D")
 
 DEFAULT_TICKS = 60
 CALM_LIMIT_S = 240.0  # a lone accuser's suspicion, a pruned member, a round of seeds: all have passed by then
@@ -92,7 +89,7 @@ def simulate(seed: int, ticks: int = DEFAULT_TICKS, *, is_tracing: bool = False,
         raise Violation(f"seed {seed}: {type(error).__name__}: {error}\nreplay with: {replay_command(seed, ticks)}") from error
 
 
-class Chaos(Generic[D]):
+class Chaos[D]:
     """The adversary of one run."""
 
     def __init__(self, cluster: Cluster[D], seed: int, ticks: int, *, is_tracing: bool, calm_limit_s: float) -> None:

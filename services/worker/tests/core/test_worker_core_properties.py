@@ -122,7 +122,7 @@ class CoreWorld(RuleBasedStateMachine):
             job = self.core.arrive(
                 Request(name, priority, f"d-{self.arrived}", has_waited, tenant=tenant), self.now, waited_s=3.0 * has_waited
             )
-        except (NoCapacity, ModelTooLarge, WorkerDraining):
+        except NoCapacity, ModelTooLarge, WorkerDraining:
             assert self.core.outcomes.unsent()[-1].cache_result is CacheResult.REFUSED
         else:
             assert job.cache_result is (CacheResult.JOIN if has_waited and found is CacheResult.HIT else found)

@@ -55,7 +55,7 @@ class SteeredModel:
     def fingerprint(self) -> str:
         return f"engine=steered;model={self.spec.name}"
 
-    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
+    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent]:
         if prompt == TOO_LONG:
             raise InvalidField("prompt", "does not fit the context")
         engine = self._engine

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from roost.sim.prefixes import BlockIds
 
@@ -31,7 +31,7 @@ class Subagents:
     conversations: tuple[TracedConversation, ...]
 
 
-TracedConversation: TypeAlias = Sequence[TracedRequest | Subagents]
+type TracedConversation = Sequence[TracedRequest | Subagents]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from roost.sim.prefix_trace import PrefixTrace, TracedConversation, TracedRequest, requests_in
 from roost.sim.trace_files.formats import MINUTE_S, TraceRow, read_entries
@@ -33,8 +33,6 @@ __all__ = [
 ]
 
 MAX_ROWS: Final = 20_000_000  # about 2 GB in memory
-
-_Timed = TypeVar("_Timed", TraceRow, TracedRequest)
 
 
 def read_trace(path: Path, *, limit: int = MAX_ROWS, seed: int = 1) -> list[TraceRow]:
@@ -85,7 +83,7 @@ def read_any_trace(path: Path, *, seed: int = 1, with_blocks: bool = True) -> li
     return PrefixTrace(requests=_by_arrival(requests))
 
 
-def _by_arrival(rows: list[_Timed]) -> list[_Timed]:
+def _by_arrival[Timed: (TraceRow, TracedRequest)](rows: list[Timed]) -> list[Timed]:
     """Sort the requests. If their times are dates, count from the first."""
     rows.sort(key=lambda row: row.arrival_s)
     first_s = rows[0].arrival_s
@@ -114,12 +112,12 @@ def skew_of(rows: Iterable[TraceRow | TracedRequest]) -> Skew:
     return Skew(models, max(counts.values()) / total, variance**0.5 / mean)
 
 
-def round_robin(rows: Sequence[_Timed], models: int) -> list[_Timed]:
+def round_robin[Timed: (TraceRow, TracedRequest)](rows: Sequence[Timed], models: int) -> list[Timed]:
     """Assign request i to model i mod `models` (AlpaServe, Li et al., OSDI 2023, section 6.2). This evens out popularity and bursts."""
     return [row._replace(model=_named(number % models, models)) for number, row in enumerate(rows)]
 
 
-def stripe(rows: Sequence[_Timed], models: int, period_s: float = MINUTE_S) -> list[_Timed]:
+def stripe[Timed: (TraceRow, TracedRequest)](rows: Sequence[Timed], models: int, period_s: float = MINUTE_S) -> list[Timed]:
     """Spread a trace's requests over `models` models, which take turns receiving all traffic for `period_s` seconds.
 
     Each model therefore gets bursts of requests. Its overall share depends on how busy the trace is during its turns.
@@ -142,7 +140,7 @@ def models_of(rows: Iterable[TraceRow]) -> tuple[str, ...]:
     return tuple(sorted(counts, key=lambda name: (-counts[name], name)))
 
 
-def scaled(rows: Iterable[_Timed], speed: float) -> list[_Timed]:
+def scaled[Timed: (TraceRow, TracedRequest)](rows: Iterable[Timed], speed: float) -> list[Timed]:
     """Return the trace with its arrivals sped up by the factor `speed`."""
     if not speed > 0:
         raise ValueError(f"speed must be more than 0 (got {speed})")

@@ -87,7 +87,7 @@ def _read_rows(file: BinaryIO, path: Path, items: Sequence[BatchItem], *, retrie
             row = json.loads(line)
             row_id, is_ok, request = str(row["id"]), row["error"] is None, (row["custom_id"], row["model"])
             is_stale = row_id not in ids and request in requests
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             raise InvalidField("output", f"line {number} of {path} is not a result of `roost batch`; choose another file") from None
         if is_ok and is_stale:
             raise InvalidField(

@@ -49,7 +49,7 @@ def has_password(authorization: str, token_file: Path) -> bool:
     try:
         token = token_file.read_bytes().strip()
         given = base64.b64decode(credential).partition(b":")[2] if scheme.lower() == "basic" else credential.encode()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return bool(token) and hmac.compare_digest(given, token)
 

@@ -29,7 +29,7 @@ def validity_of(certificate: Path) -> tuple[float, float]:
     """Return a certificate file's issue and expiry times in Unix seconds, or (0, 0) if the file is missing or damaged."""
     try:
         parsed = x509.load_pem_x509_certificate(certificate.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0.0, 0.0
     return (parsed.not_valid_before_utc + BACKDATE).timestamp(), parsed.not_valid_after_utc.timestamp()
 

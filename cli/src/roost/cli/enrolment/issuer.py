@@ -200,6 +200,6 @@ def _stored_key(node: JoinedNode) -> ec.EllipticCurvePublicKey:
 def _is_signed_by(node: JoinedNode, statement: bytes, signature: str) -> bool:
     try:
         _stored_key(node).verify(bytes.fromhex(signature), statement, ec.ECDSA(hashes.SHA256()))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True

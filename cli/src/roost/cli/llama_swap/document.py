@@ -41,7 +41,7 @@ class _TextLoader(yaml.SafeLoader):
         text = str(super().construct_scalar(node))
         return UnquotedText(text) if isinstance(node, yaml.ScalarNode) and node.style is None else text
 
-    def compose_mapping_node(self, anchor: dict[object, yaml.Node]) -> yaml.MappingNode:
+    def compose_mapping_node(self, anchor: str | None) -> yaml.MappingNode:
         """Reject a repeated key, which would silently replace a model."""
         node = super().compose_mapping_node(anchor)
         seen = set()

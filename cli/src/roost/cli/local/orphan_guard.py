@@ -19,7 +19,7 @@ def signal_group(group: int, number: int) -> bool:
     """Send a signal to a process group. Return False if the group is gone or cannot be signalled."""
     try:
         os.killpg(group, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

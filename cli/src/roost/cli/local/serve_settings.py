@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from pydantic_settings import BaseSettings
+
 from roost.cli.local.process_specs import GATEWAY_GRPC_OFFSET, LOOPBACK, METRICS_TOKEN_FILE
 from roost.cli.local.served_models import ServedModels
 from roost.cli.local.state_database import choose_database
@@ -20,7 +22,7 @@ from roost.gateway.settings import GatewaySettings
 from roost.service.files import state_home
 from roost.service.process.addresses import check_free, join
 from roost.service.process.startup import PortTaken
-from roost.service.settings import S, parse_settings
+from roost.service.settings import parse_settings
 from roost.worker.settings import WorkerSettings
 
 WORKER: Final = "worker-1"  # as in `roost up`, so that either command can use the other's state folder
@@ -99,7 +101,7 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
     check_free(gateway.host, gateway.http_port)
     taken = {gateway.http_port}
 
-    def choose(settings: S, field: str, host: str, flag: str, default: int) -> S:
+    def choose[S: BaseSettings](settings: S, field: str, host: str, flag: str, default: int) -> S:
         """Keep a port that the user chose. Otherwise take `default` if it is free, or else any port."""
         is_chosen = field in settings.model_fields_set
         port = getattr(settings, field) if is_chosen else default
@@ -121,13 +123,13 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
     return ServeSettings(coordinator, worker, gateway)
 
 
-def _guarded(settings: S, folder: Path) -> S:
+def _guarded[S: BaseSettings](settings: S, folder: Path) -> S:
     """Keep other users of the machine from managing a service, and give Prometheus a token."""
     token_file = getattr(settings, "metrics_token_file", None) or folder / METRICS_TOKEN_FILE
     return settings.model_copy(update={"owner_only": True, "metrics_token_file": token_file})
 
 
-def _parse(kind: type[S], values: Mapping[str, object], *, defaults: Mapping[str, object]) -> S:
+def _parse[S: BaseSettings](kind: type[S], values: Mapping[str, object], *, defaults: Mapping[str, object]) -> S:
     given = {name: value for name, value in values.items() if value is not None}
     settings = parse_settings(kind, given)
     return settings.model_copy(update={name: value for name, value in defaults.items() if name not in settings.model_fields_set})

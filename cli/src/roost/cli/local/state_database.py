@@ -43,11 +43,11 @@ def remembered_database(folder: Path) -> str:
     file = folder / LOCATION_FILE
     try:
         saved = json.loads(file.read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return _own_file(folder)
     except OSError as error:
         raise InvalidField("database", f"{file} cannot be read: {error.strerror}") from error
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         saved = None
     match saved:
         case {"version": version, "location": str(location)} if version == VERSION and location:

@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.cli.runner import print_stderr
 from roost.client.client import RoostClient
@@ -22,8 +22,6 @@ from roost.cluster.sizes import format_size
 INTERVAL_S: Final = 5.0
 REMINDER_S: Final = 30.0  # between the lines about a conversion
 POLL_S: Final = 1.0
-
-T = TypeVar("T")
 
 
 class DownloadProgress:
@@ -92,7 +90,7 @@ def download_bar(model: str, source: str = "") -> Iterator[Callable[[int, int], 
         yield show
 
 
-async def with_fetch_progress(loading: Awaitable[T], client: RoostClient, model: str, timeout_s: float | None, *, is_shown: bool) -> T:
+async def with_fetch_progress[T](loading: Awaitable[T], client: RoostClient, model: str, timeout_s: float | None, *, is_shown: bool) -> T:
     """Wait for a model to load, and print its download progress if `is_shown` is set.
 
     Raises CallTimedOut after `timeout_s` (None: no limit). The timeout restarts for as long as a worker is downloading the model.

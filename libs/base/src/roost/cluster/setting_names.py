@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TypeVar
 
 from roost.cluster.errors import InvalidField
-
-T = TypeVar("T")
 
 
 def setting_name(written: str) -> str:
@@ -20,7 +17,7 @@ def flag_name(written: str) -> str:
     return setting_name(written).replace("_", "-")
 
 
-def with_setting_names(table: Mapping[str, T], known: Collection[str], prefix: str = "") -> dict[str, T]:
+def with_setting_names[T](table: Mapping[str, T], known: Collection[str], prefix: str = "") -> dict[str, T]:
     """Respell the keys that name a `known` setting, and keep the others. Raises InvalidField for `prefix` and a key that is given twice."""
     named: dict[str, T] = {}
     for key, value in table.items():

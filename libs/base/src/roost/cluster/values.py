@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, TypeVar, cast, dataclass_transform
+from typing import Any, cast, dataclass_transform
 
-T = TypeVar("T")
 Table = Mapping[str, object]
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def value(cls: type[T]) -> type[T]:
+def value[T](cls: type[T]) -> type[T]:
     """Make a slotted, hashable dataclass whose immutability is enforced only by the type checker.
 
     `frozen=True` makes constructing a 21-field value 5 times slower, and every report constructs several.
@@ -19,7 +18,7 @@ def value(cls: type[T]) -> type[T]:
     return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
-def copy_as(kind: type[T], source: object, /, **given: object) -> T:
+def copy_as[T](kind: type[T], source: object, /, **given: object) -> T:
     """Build an instance of the dataclass `kind` from the keyword arguments, copying other fields from `source`. Not for hot paths."""
     return kind(**{each.name: getattr(source, each.name) for each in fields(cast("Any", kind)) if each.name not in given}, **given)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
 
@@ -84,10 +84,8 @@ class TypicalRequest(NamedTuple):
 NO_WORK: Final = ModelWork()
 UNMEASURED_SPEEDS: Final = ServerSpeeds()
 
-T = TypeVar("T", ModelWork, ServerSpeeds, TypicalRequest)
 
-
-def checked(numbers: T, field: str) -> T:
+def checked[T: (ModelWork, ServerSpeeds, TypicalRequest)](numbers: T, field: str) -> T:
     """Return numbers that have come from another process. Raises InvalidField."""
     if not (0 <= min(numbers) <= max(numbers) <= MAX_NUMBER and math.isfinite(sum(numbers))):
         raise InvalidField(field, f"each number must be 0-{MAX_NUMBER:g} (got {tuple(numbers)})")

@@ -56,7 +56,7 @@ class PlaygroundBackend(Protocol):
         """Return the names of the models that the current caller may use, loaded ones first. Raises RoostError."""
         ...
 
-    def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json], None]:
+    def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json]]:
         """Run a prompt for the current caller, and yield the events for the page. Close the generator to cancel. Raises RoostError."""
         ...
 
@@ -84,7 +84,7 @@ class PlaygroundRelay:
         models = self.models(caller, only_chat=True)
         return json.dumps({"models": models[:MAX_LISTED_MODELS], "max_tokens": MAX_TOKENS, "max_bytes": self.max_body_bytes}).encode()
 
-    def run(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes, None, None]:
+    def run(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes]:
         """Yield a prompt's events as JSON, and b"" after each KEEPALIVE_S without one. Close the generator to cancel the prompt.
 
         Raises RoostError, including NoCapacity if MAX_RUNNING prompts are running.
@@ -96,7 +96,7 @@ class PlaygroundRelay:
         finally:
             self._slots.release()
 
-    def _relay(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes, None, None]:
+    def _relay(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes]:
         events: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         future = start_in_loop(self._loop, self._produce(prompt, caller, events))
         future.add_done_callback(lambda _: events.put(None))
@@ -183,7 +183,7 @@ def parse_prompt(body: bytes, content_type: str) -> PlaygroundPrompt:
     check_is_json(content_type)
     try:
         fields = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         fields = None
     if not isinstance(fields, dict):
         raise InvalidField("body", "must be a JSON object, sent with a Content-Length")

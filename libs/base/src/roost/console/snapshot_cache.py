@@ -118,7 +118,7 @@ class SnapshotCache:
         self._frames: dict[tuple[Scope, bool, Visible], bytes] = {}
         self._events: deque[ConsoleEvent] = deque(maxlen=MAX_EVENTS)
 
-    def watch(self, scope: Scope, *, with_requests: bool, models: Callable[[], Visible] = lambda: None) -> Generator[bytes, None, None]:
+    def watch(self, scope: Scope, *, with_requests: bool, models: Callable[[], Visible] = lambda: None) -> Generator[bytes]:
         """Yield the web console's data as JSON, or an error, at each refresh until the process stops. Close the generator to disconnect.
 
         `with_requests` includes the recent requests, and `models` returns the models to show. Raises NoCapacity for too many viewers.
@@ -193,7 +193,7 @@ class SnapshotCache:
             self._worked_s += time.thread_time() - began
 
 
-def start_in_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, object, T]) -> Future[T]:
+def start_in_loop[T](loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, object, T]) -> Future[T]:
     """Start a coroutine in the event loop from another thread. Raises ServerStopping if the loop is closed."""
     try:
         return asyncio.run_coroutine_threadsafe(coroutine, loop)
@@ -202,7 +202,7 @@ def start_in_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, 
         raise ServerStopping("this process") from error
 
 
-def run_in_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, object, T]) -> T:
+def run_in_loop[T](loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, object, T]) -> T:
     """Run a coroutine in the event loop from another thread, and return its result. Raises RoostError, also on a timeout."""
     future = start_in_loop(loop, coroutine)
     try:

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from roost.cluster.errors import RoostError
 from roost.cluster.values import value
-from roost.flow.events import DecisionT
+from roost.flow.events import WorkerChoice
 from roost.flow.stream_events import Accepted, Completed, Progress, Resumed, Token
 from roost.flow.transcript import ResumeState
 from roost.relay.messages import HttpChunk
 
-TargetT = TypeVar("TargetT")
-
 
 @value
-class CallScheduler(Generic[TargetT]):
+class CallScheduler[TargetT]:
     """An action for the client: call the scheduler `target` to get a worker that is not in `excluded`.
 
     `deadline_s` is the time within which the generation must start (0.0: no limit). `may_wait` lets the request queue in the scheduler.
@@ -32,7 +28,7 @@ class CallScheduler(Generic[TargetT]):
 
 
 @value
-class CallWorker(Generic[DecisionT]):
+class CallWorker[DecisionT: WorkerChoice]:
     """An action for the client: send the request to the chosen worker, which must acknowledge it within `ack_timeout_s`."""
 
     decision: DecisionT
@@ -74,4 +70,4 @@ class Fail:
     error: RoostError
 
 
-Effect = CallScheduler[TargetT] | CallWorker[DecisionT] | Emit | Continue | Pause | Fail
+type Effect[TargetT, DecisionT: WorkerChoice] = CallScheduler[TargetT] | CallWorker[DecisionT] | Emit | Continue | Pause | Fail

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from roost.cluster.errors import RoostError
 from roost.cluster.values import value
@@ -28,11 +28,8 @@ class WorkerChoice(Protocol):
     def short_context_tokens(self) -> int: ...
 
 
-DecisionT = TypeVar("DecisionT", bound=WorkerChoice)
-
-
 @value
-class Decided(Generic[DecisionT]):
+class Decided[DecisionT: WorkerChoice]:
     """The scheduler chose a worker."""
 
     decision: DecisionT
@@ -69,7 +66,7 @@ class WorkerLost:
     kind: FailureKind = FailureKind.LOST
 
 
-FlowEvent = (
+type FlowEvent[DecisionT: WorkerChoice] = (
     Decided[DecisionT]
     | SchedulerRejected
     | Unreachable

@@ -18,15 +18,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Final, Generic
+from typing import Final
 
 from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, NoCapacity, NoWorkers, Preempted, RoostError
 from roost.cluster.limits import MAX_WAITED_S
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunEstimate
 from roost.flow.config import DEAD_SILENCE_S, MAX_FETCH_S, MAX_RESUMES, MIN_SILENCE_S, RESUME_WAIT_S, FlowConfig, SilenceLimit
-from roost.flow.effects import CallScheduler, CallWorker, Continue, Effect, Emit, Fail, Pause, TargetT
+from roost.flow.effects import CallScheduler, CallWorker, Continue, Effect, Emit, Fail, Pause
 from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, is_deadline_miss
-from roost.flow.events import Decided, DecisionT, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
+from roost.flow.events import Decided, FlowEvent, SchedulerRejected, Unreachable, WorkerChoice, WorkerLost, WorkerRejected
 from roost.flow.schedulers import SchedulerPool, SchedulerRound
 from roost.flow.stream_events import Accepted, Completed, Phase, Progress, Resumed, ResumePolicy, Started, Token
 from roost.flow.transcript import Transcript
@@ -58,7 +58,7 @@ _TRIGGERS: Final[Mapping[type, Trigger]] = {
 }
 
 
-class Flow(Generic[TargetT, DecisionT]):
+class Flow[TargetT, DecisionT: WorkerChoice]:
     """The client's state machine for one generation. `schedulers` is shared with the client's other generations.
 
     `run` is the request's predicted run time on a worker; the request must start that long before its deadline. If no scheduler
@@ -537,7 +537,7 @@ class Flow(Generic[TargetT, DecisionT]):
         return f"<Flow {self.state.value}{worker}, attempt {self.attempt}, {self.token_count} tokens, {self._failures or 'no failures'}>"
 
 
-def _with_fallback(event: FlowEvent[DecisionT], path: str) -> FlowEvent[DecisionT]:
+def _with_fallback[DecisionT: WorkerChoice](event: FlowEvent[DecisionT], path: str) -> FlowEvent[DecisionT]:
     """Turn a failure of a group's model into the event that makes the request try the next model."""
     if type(event) is HttpChunk and (error := model_failure_in(event, path)) is not None:
         return WorkerRejected(error, FailureKind.MODEL_FAILED)
@@ -546,7 +546,7 @@ def _with_fallback(event: FlowEvent[DecisionT], path: str) -> FlowEvent[Decision
     return event
 
 
-def _with_doubt(event: FlowEvent[DecisionT]) -> FlowEvent[DecisionT]:
+def _with_doubt[DecisionT: WorkerChoice](event: FlowEvent[DecisionT]) -> FlowEvent[DecisionT]:
     """Turn a final rejection of a resumed response into a failure of its worker, whose model of that name may be another one."""
     if type(event) is WorkerRejected and event.kind is None and isinstance(event.error, InvalidField):
         return WorkerLost(str(event.error), FailureKind.CANNOT_RESUME)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import Final, Generic, NamedTuple
+from typing import Final, NamedTuple
 
 from roost.cluster.worker_state import CacheResult
-from roost.flow.events import DecisionT
+from roost.flow.events import WorkerChoice
 
 MAX_MODELS: Final = 256  # least recently used models are dropped first
 MAX_WORKERS: Final = 16  # per model
@@ -26,7 +26,7 @@ class KnownWorker(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Served(Generic[DecisionT]):
+class _Served[DecisionT: WorkerChoice]:
     """A client's record of which workers recently served one model.
 
     `requests` counts the model's requests. `workers` maps each worker's name to the last routing decision that chose it, and the request
@@ -37,7 +37,7 @@ class _Served(Generic[DecisionT]):
     workers: dict[str, tuple[DecisionT, int]] = field(default_factory=dict)
 
 
-class KnownWorkers(Generic[DecisionT]):
+class KnownWorkers[DecisionT: WorkerChoice]:
     """Remembers which workers recently served each model, so that a client can call them in turn if no scheduler responds.
 
     Workers that seem to have evicted the model are forgotten, because calling them would cause a load and an eviction.

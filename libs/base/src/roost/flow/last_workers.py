@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Final, Generic
+from typing import Final
 
 from roost.cluster.conversations import ConversationIndex, HeldConversation, is_next_turn
 from roost.cluster.prefix import PromptHashes
-from roost.flow.events import DecisionT
+from roost.flow.events import WorkerChoice
 
 MAX_CONVERSATIONS: Final = 8192  # about 3 kB each at 100,000 tokens; the least recently used go first
 
 
-class LastWorkers(Generic[DecisionT]):
+class LastWorkers[DecisionT: WorkerChoice]:
     """Remembers the routing decision of each conversation's last turn."""
 
     def __init__(self) -> None:

@@ -8,11 +8,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic
+from typing import Final
 
 from roost.cluster.limits import MAX_SIDECARS
 from roost.flow.config import BACKGROUND_SILENCE_S, WAITING_SILENCE_S, FlowConfig
-from roost.flow.effects import TargetT
 from roost.flow.errors import ClusterUnreachable, Failure
 
 STEADY_S: Final = 2.0  # of responses before a failed scheduler counts as healthy again
@@ -29,7 +28,7 @@ class _Unhealthy:
     responding_since: float = math.inf
 
 
-class SchedulerPool(Generic[TargetT]):
+class SchedulerPool[TargetT]:
     """A client's schedulers in failover order: healthy before failed, and central coordinators before gossip sidecars."""
 
     def __init__(self, coordinators: Sequence[TargetT], sidecars: Iterable[TargetT] = ()) -> None:
@@ -104,7 +103,7 @@ class SchedulerPool(Generic[TargetT]):
         return f"<SchedulerPool {', '.join(f'{target} (down)' if target in self._unhealthy else str(target) for target in self)}>"
 
 
-class SchedulerRound(Generic[TargetT]):
+class SchedulerRound[TargetT]:
     """Iterates over the schedulers for one request, tracking which to call next, with what timeout, and why earlier calls failed.
 
     `is_waiting` means that the current scheduler has queued the request and sends heartbeats.

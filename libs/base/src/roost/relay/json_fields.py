@@ -7,7 +7,7 @@ import itertools
 import re
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import Raw
@@ -15,7 +15,6 @@ from msgspec import Raw
 from roost.cluster.errors import InvalidField
 
 Fields = dict[str, Raw]
-T = TypeVar("T")
 
 MAX_FIELDS: Final = 10_000
 _SMALL_BYTES: Final = 256 * 1024  # a smaller body cannot have enough fields to take much memory
@@ -67,7 +66,7 @@ def raw(value: object) -> Raw:
     return Raw(msgspec.json.encode(value))
 
 
-def value_of(fields: Fields, name: str, kind: type[T]) -> T | None:
+def value_of[T](fields: Fields, name: str, kind: type[T]) -> T | None:
     """Return a field's value, or None if it is absent or of another type. An integer may be written as 3.0."""
     field = fields.get(name)
     if field is None:
@@ -77,7 +76,7 @@ def value_of(fields: Fields, name: str, kind: type[T]) -> T | None:
             number: Any = _NUMBER.decode(field)
             return int(number) if number % 1 == 0 else None  # type: ignore[return-value]
         found: T = _decoder_for(kind).decode(field)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     return found
 

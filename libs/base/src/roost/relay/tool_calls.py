@@ -26,7 +26,7 @@ class JoinedCall:
         """Return the parsed arguments, or None if they are not a complete JSON object. No arguments count as an empty object."""
         try:
             parsed = json.loads("".join(self.fragments).strip() or "{}", parse_constant=_reject_constant)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         return parsed if isinstance(parsed, dict) else None
 

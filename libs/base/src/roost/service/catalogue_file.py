@@ -323,7 +323,7 @@ def _with_folders(written: Catalogue, folders: Sequence[Path], warnings: set[Fol
     for folder in folders:
         try:
             found = find_models(folder)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             if not any(store.folder == folder and not store.is_chosen for store in usual_stores(os.environ)):
                 warnings.add(FolderWarning(SKIPPED, folder, "it does not exist; its models are served once it does"))
         except OSError as error:

@@ -35,8 +35,8 @@ def with_config_health(check: Behaviour, kinds: Collection[str]) -> Behaviour:
             raise _ConfigCheck(kind)
         return request
 
-    async def intercept_stream(requests: AsyncIterable[object]) -> AsyncGenerator[object, None]:
-        async with aclosing(cast("AsyncGenerator[object, None]", aiter(requests))) as incoming:
+    async def intercept_stream(requests: AsyncIterable[object]) -> AsyncGenerator[object]:
+        async with aclosing(cast("AsyncGenerator[object]", aiter(requests))) as incoming:
             async for request in incoming:
                 yield intercept(request)
 

@@ -7,7 +7,7 @@ import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from roost.service.files import Version, version_of
 from roost.service.process.startup import CannotStart
@@ -16,12 +16,11 @@ from roost.service.telemetry.logs import get_logger
 RELOAD_INTERVAL_S: Final = 1.0
 SETTLE_S: Final = 0.05  # until the next check after a change: the file may have been read half written
 
-T = TypeVar("T")
 
 _readers: Final[list[weakref.WeakMethod[Callable[[], tuple[str, bool]]]]] = []  # `status` of every live reader
 
 
-class ReloadedFile(Generic[T]):
+class ReloadedFile[T]:
     """The parsed content of a file, at most RELOAD_INTERVAL_S old. Thread-safe."""
 
     def __init__(

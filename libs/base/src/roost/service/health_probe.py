@@ -45,7 +45,7 @@ def is_serving(target: str, service: str, timeout_s: float, tls: ProbeFiles | No
                     if kind in (_RESET, _GOAWAY) or (number == 1 and flags & _END_STREAM and kind in (_DATA, _HEADERS)):
                         break
                 return bytes(response[_MESSAGE.size :]) == _SERVING
-    except (OSError, ValueError, struct.error):
+    except OSError, ValueError, struct.error:
         return False
 
 

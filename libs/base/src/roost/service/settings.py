@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar, get_args, get_origin
+from typing import Any, Literal, Self, get_args, get_origin
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator, model_validator
 from pydantic.fields import FieldInfo
@@ -232,9 +232,6 @@ def _expand_user(path: Path) -> Path:
         raise ValueError(f"has a ~ that cannot be expanded to a home directory: {path}") from error
 
 
-S = TypeVar("S", bound=BaseSettings)
-
-
 class BadSettings(CannotStart):
     """One or more settings are invalid. Each line of `problems` names a field and the fix."""
 
@@ -243,7 +240,7 @@ class BadSettings(CannotStart):
         self.problems = tuple(problems)
 
 
-def read_settings(cls: type[S], overrides: Mapping[str, object]) -> S:
+def read_settings[S: BaseSettings](cls: type[S], overrides: Mapping[str, object]) -> S:
     """Parse the settings. If any are invalid, print one line per problem to stderr and exit 2."""
     try:
         return parse_settings(cls, overrides)
@@ -262,7 +259,7 @@ def warn_of_misspelt(cls: type[BaseSettings], environment: Mapping[str, str]) ->
         get_logger().warning("unknown_variable", name=name, **({"did_you_mean": nearest} if nearest else {}))
 
 
-def parse_settings(cls: type[S], overrides: Mapping[str, object]) -> S:
+def parse_settings[S: BaseSettings](cls: type[S], overrides: Mapping[str, object]) -> S:
     """Build the settings from `overrides` (by field name), then the environment, then the defaults. Raises BadSettings."""
     try:
         return cls.model_validate(dict(overrides))

@@ -24,7 +24,7 @@ def parse_time(text: object, field: str) -> float:
     try:
         moment = dt.datetime.fromisoformat(re.sub(r" ?UTC$", "Z", text.strip().upper()).removesuffix("Z") if isinstance(text, str) else "")
         return min(max(1.0, (moment if moment.tzinfo else moment.replace(tzinfo=dt.UTC)).timestamp()), _LAST_DATE_S)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidField(field, f"must be a date or time, such as 2030-01-31 or 2030-01-31T12:00Z (got {text!r:.80})") from None
 
 

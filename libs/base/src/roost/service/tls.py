@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 
@@ -36,7 +36,6 @@ _FAILURES: Final = (
 )
 _DER: Final = b"\x30\x82"  # the start of an ASN.1 sequence longer than 255 bytes
 _CLOSED: Final = ("Socket closed", "Connection reset", "EOF")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +62,7 @@ def explain_connection_error(why: str, *, has_tls: bool) -> str:
     return f"{meaning} ({why})" if meaning else why
 
 
-def keep_last_good(read: Callable[[TlsFiles], T]) -> Callable[[TlsFiles], T]:
+def keep_last_good[T](read: Callable[[TlsFiles], T]) -> Callable[[TlsFiles], T]:
     """Decorate a credentials loader to return its last good result on failure, e.g. while the files are being rotated.
 
     Raises CannotStart if the files have never been valid in this process.

@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
-from typing import TypeAlias
 
 import grpc
 import pytest
@@ -16,7 +15,7 @@ from roost.service.rpc.server import rpc_server
 from roost.service.telemetry.metrics import GrpcMetrics
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
-Handler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
+type Handler = grpc.RpcMethodHandler[bytes, bytes]
 Raw = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
 Streaming = grpc.aio.UnaryStreamMultiCallable[bytes, bytes]
 

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TypeAlias, TypeVar, cast
+from typing import TypeVar, cast
 
 import grpc
 import ngh2
@@ -366,7 +366,7 @@ class RawClient:
         self._socket.close()
 
 
-BidiCall: TypeAlias = Callable[[Callable[[RawClient], T]], Awaitable[T]]
+type BidiCall[T] = Callable[[Callable[[RawClient], T]], Awaitable[T]]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import aclosing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from roost.client.transport.cluster_caller import ClusterCaller
 from roost.cluster.config_entries import FAILED, ConfigEntry
@@ -33,7 +33,6 @@ WRITE_TIMEOUT_S: Final = 60.0  # a write may wait for a model's metadata and for
 FIT_TIMEOUT_S: Final = 15.0  # the coordinator waits 10 s for the workers
 TRANSFER_TIMEOUT_S: Final = 86_400.0
 
-T = TypeVar("T")
 Progress = Callable[[int], None]
 OnUpload = Callable[[Sequence[wire.UploadedFile]], None]
 
@@ -140,7 +139,7 @@ class AdminClient:
         """Return a model's file and settings. The description is empty if no worker has the model, or the cluster cannot tell."""
         try:
             description: wire.DescribeModelResponse = await self.call("DescribeModel", wire.DescribeModelRequest(model=model))
-        except (NotServedHere, RemoteError):  # it has no coordinator, or an older one
+        except NotServedHere, RemoteError:  # it has no coordinator, or an older one
             return wire.DescribeModelResponse()
         return description
 
@@ -154,7 +153,7 @@ class AdminClient:
         try:
             async with asyncio.timeout(ONE_MACHINE_S):
                 return (await self.status()).is_one_machine
-        except (RoostError, TimeoutError):
+        except RoostError, TimeoutError:
             return False
 
     async def logs(self, model: str) -> dict[str, str]:
@@ -285,7 +284,7 @@ def _keep_if_whole(partial: Path, path: Path) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Pieces(Generic[T]):
+class _Pieces[T]:
     """The messages of a call that sends files. They start anew for each coordinator that is tried."""
 
     paths: Sequence[Path]

@@ -104,7 +104,7 @@ class Client:
         """Return the next message of a conversation."""
         return self._call(self._stub.Chat, chat_request(model, messages, options), options)
 
-    def stream_chat(self, model: str, messages: Messages, **options: Unpack[ChatOptions]) -> Generator[wire.StreamEvent, None, None]:
+    def stream_chat(self, model: str, messages: Messages, **options: Unpack[ChatOptions]) -> Generator[wire.StreamEvent]:
         """Yield the events of the next message. Closing the generator cancels the request."""
         return self._stream("StreamChat", chat_request(model, messages, options), options)
 
@@ -112,7 +112,7 @@ class Client:
         """Continue a text."""
         return self._call(self._stub.Complete, complete_request(model, prompt, options), options)
 
-    def stream_complete(self, model: str, prompt: str, **options: Unpack[TextOptions]) -> Generator[wire.StreamEvent, None, None]:
+    def stream_complete(self, model: str, prompt: str, **options: Unpack[TextOptions]) -> Generator[wire.StreamEvent]:
         """Yield the events of a text's continuation. Closing the generator cancels the request."""
         return self._stream("StreamComplete", complete_request(model, prompt, options), options)
 
@@ -151,7 +151,7 @@ class Client:
         except grpc.RpcError as error:
             raise self._gateway.error_of(error) from None
 
-    def _stream(self, method: str, request: object, options: CallOptions) -> Generator[wire.StreamEvent, None, None]:
+    def _stream(self, method: str, request: object, options: CallOptions) -> Generator[wire.StreamEvent]:
         call = getattr(self._stub, method)(request, timeout=options.get("timeout_s"), metadata=self._gateway.metadata)
         try:
             yield from call
@@ -203,7 +203,7 @@ class AsyncClient:
         """Return the next message of a conversation."""
         return await self._call(self._stub.Chat, chat_request(model, messages, options), options)
 
-    def stream_chat(self, model: str, messages: Messages, **options: Unpack[ChatOptions]) -> AsyncGenerator[wire.StreamEvent, None]:
+    def stream_chat(self, model: str, messages: Messages, **options: Unpack[ChatOptions]) -> AsyncGenerator[wire.StreamEvent]:
         """Yield the events of the next message. Closing the generator cancels the request."""
         return self._stream("StreamChat", chat_request(model, messages, options), options)
 
@@ -211,7 +211,7 @@ class AsyncClient:
         """Continue a text."""
         return await self._call(self._stub.Complete, complete_request(model, prompt, options), options)
 
-    def stream_complete(self, model: str, prompt: str, **options: Unpack[TextOptions]) -> AsyncGenerator[wire.StreamEvent, None]:
+    def stream_complete(self, model: str, prompt: str, **options: Unpack[TextOptions]) -> AsyncGenerator[wire.StreamEvent]:
         """Yield the events of a text's continuation. Closing the generator cancels the request."""
         return self._stream("StreamComplete", complete_request(model, prompt, options), options)
 
@@ -250,7 +250,7 @@ class AsyncClient:
         except grpc.RpcError as error:
             raise self._gateway.error_of(error) from None
 
-    async def _stream(self, method: str, request: object, options: CallOptions) -> AsyncGenerator[wire.StreamEvent, None]:
+    async def _stream(self, method: str, request: object, options: CallOptions) -> AsyncGenerator[wire.StreamEvent]:
         call = getattr(self._stub, method)(request, timeout=options.get("timeout_s"), metadata=self._gateway.metadata)
         try:
             async for event in call:

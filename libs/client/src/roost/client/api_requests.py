@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from types import UnionType
-from typing import Any, Final, TypedDict, TypeVar
+from typing import Any, Final, TypedDict
 
 from google.protobuf.message import Message
 
@@ -14,7 +14,6 @@ from roost.api.v1 import inference_pb2 as wire
 Messages = str | Sequence[wire.Message | Mapping[str, Any]]
 """A conversation. A mapping has the fields of `Message`, and a text stands for one message from the user."""
 
-M = TypeVar("M", bound=Message)
 
 _TOOL_MODES: Final = {"auto": wire.TOOL_MODE_AUTO, "none": wire.TOOL_MODE_NONE, "required": wire.TOOL_MODE_REQUIRED}
 # The types of the options that are no field of the proto, and how to write each.
@@ -128,7 +127,7 @@ def rerank_request(model: str, query: str, documents: Sequence[str], top_n: int 
     return wire.RerankRequest(model=model, query=query, documents=_listed(documents), top_n=top_n, **_call_fields(options))
 
 
-def _as(kind: type[M], given: M | Mapping[str, Any], advice: str) -> M:
+def _as[M: Message](kind: type[M], given: M | Mapping[str, Any], advice: str) -> M:
     """Return a message of the proto. Raises TypeError with `advice`, because protobuf's own errors name no argument."""
     try:
         return kind(**given) if isinstance(given, Mapping) else _checked(kind, given)
@@ -136,13 +135,13 @@ def _as(kind: type[M], given: M | Mapping[str, Any], advice: str) -> M:
         raise TypeError(f"{advice} ({error})") from None
 
 
-def _checked(kind: type[M], given: object) -> M:
+def _checked[M: Message](kind: type[M], given: object) -> M:
     if not isinstance(given, kind):
         raise TypeError(f"got {type(given).__name__}")
     return given
 
 
-def _filled(kind: type[M], options: Mapping[str, Any]) -> M:
+def _filled[M: Message](kind: type[M], options: Mapping[str, Any]) -> M:
     """Return a message with those options that are its fields."""
     message = kind()
     for name, value in options.items():

@@ -206,7 +206,7 @@ class RoostClient:
         )
         return decision_from_wire(wire)
 
-    def generate(self, model: str, prompt: Input, **options: Unpack[GenerateOptions]) -> AsyncGenerator[Event, None]:
+    def generate(self, model: str, prompt: Input, **options: Unpack[GenerateOptions]) -> AsyncGenerator[Event]:
         """Stream a generation as events: Scheduled (worker chosen) and Accepted per attempt, a Token per token, and finally Completed.
 
         Progress is emitted every second while the request waits for a worker or a token. `prompt` is text to complete, a `Chat`, or an
@@ -221,9 +221,9 @@ class RoostClient:
         """
         request = generate_request(model, prompt, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
         input_bytes = prompt.input_bytes if isinstance(prompt, Embedding) else 0
-        return cast("AsyncGenerator[Event, None]", self._run(request, hash_text(_prompt_parts(request)), options, input_bytes=input_bytes))
+        return cast("AsyncGenerator[Event]", self._run(request, hash_text(_prompt_parts(request)), options, input_bytes=input_bytes))
 
-    def forward(self, model: str, forward: Forward, **options: Unpack[GenerateOptions]) -> AsyncGenerator[Event | HttpChunk, None]:
+    def forward(self, model: str, forward: Forward, **options: Unpack[GenerateOptions]) -> AsyncGenerator[Event | HttpChunk]:
         """Relay an HTTP request to the model's server, with the scheduling and retries of `generate`. Yields HttpChunks, not Tokens.
 
         After a failover to another worker, a new HTTP response starts. The caller must join its body to the output received so far.
@@ -239,7 +239,7 @@ class RoostClient:
         forward: Forward | None = None,
         *,
         input_bytes: int,
-    ) -> AsyncGenerator[Event | HttpChunk, None]:
+    ) -> AsyncGenerator[Event | HttpChunk]:
         model = request.model
         timeout_s = options.get("timeout_s")
         wait_s = (options.get("background_wait_s") or BACKGROUND_WAIT_S) if request.background else 0.0
@@ -328,7 +328,7 @@ class RoostClient:
         )
         return partial(cluster_state_from_wire, wire)
 
-    async def watch(self, interval_s: float = 1.0) -> AsyncGenerator[ClusterState, None]:
+    async def watch(self, interval_s: float = 1.0) -> AsyncGenerator[ClusterState]:
         """Yield the cluster state now and after each change, at most once per `interval_s` (0.05-60). Raises ClusterUnreachable."""
         request = scheduler_pb2.WatchClusterStateRequest(interval_s=interval_s)
         responses = self._caller.watch(lambda channel: SchedulerStub(channel).WatchClusterState, request, pause_s=interval_s)
@@ -412,7 +412,7 @@ class RoostClient:
         }
         try:
             replicas |= await self._find_replicas(check_model_name(model), set())
-        except (ClusterUnreachable, UnknownModel):  # a restarted scheduler learns the workers' models late
+        except ClusterUnreachable, UnknownModel:  # a restarted scheduler learns the workers' models late
             if not replicas:
                 raise
         await asyncio.gather(*(expire(worker_id, address, name) for worker_id, address, name in replicas if address))

@@ -99,7 +99,7 @@ class WorkerCall:
         self._address = call.decision.worker_address
         self._request = request
 
-    async def events(self) -> AsyncGenerator[_ClientEvent, None]:
+    async def events(self) -> AsyncGenerator[_ClientEvent]:
         """Call the worker and yield its response events. The last says whether the worker finished, rejected the request, or was lost."""
         if not self._address:
             yield WorkerLost("it has no advertised address")
@@ -193,7 +193,7 @@ class GenerationRun:
 
     async def events(  # noqa: C901, PLR0912  # hot path: kept in one generator
         self, request: worker_pb2.GenerateRequest, on_completed: Callable[[Completed], None], on_deadline_miss: Callable[[], None]
-    ) -> AsyncGenerator[Event | HttpChunk, None]:
+    ) -> AsyncGenerator[Event | HttpChunk]:
         """Run the request, and yield a Scheduled event each time a worker is chosen, followed by that worker's events.
 
         Calls `on_completed` with the final event, or `on_deadline_miss` if time runs out. Raises like `RoostClient.generate`.

@@ -151,7 +151,7 @@ class GossipClient:
                 return NotServedHere(what, fix)
         return error
 
-    async def watch_members(self, interval_s: float = 1.0) -> AsyncGenerator[Membership, None]:
+    async def watch_members(self, interval_s: float = 1.0) -> AsyncGenerator[Membership]:
         """Yield the members now and after each change, at most once per `interval_s` (0.05-60). Raises ClusterUnreachable."""
         request = gossip_pb2.WatchMembersRequest(interval_s=interval_s)
         responses = self._caller.watch(lambda channel: GossipStub(channel).WatchMembers, request, pause_s=interval_s)

@@ -26,7 +26,7 @@ INSPECT_S: Final = 35.0
 WITHDRAW_S: Final = 20.0
 
 
-async def pull_model(client: RoostClient, source: str, *, on_behalf_of: str = "") -> AsyncGenerator[tuple[int, int], None]:
+async def pull_model(client: RoostClient, source: str, *, on_behalf_of: str = "") -> AsyncGenerator[tuple[int, int]]:
     """Add the model of an "hf:" source unless the cluster has it, and load it. Yield the bytes that have arrived, and their total or 0.
 
     A new model is not kept unless it loads. If this process is killed, the model stays pending, and so out of listings. What has arrived
@@ -93,7 +93,7 @@ async def _withdraw(admin: AdminClient, adding: Awaitable[tuple[str, ConfigEntry
                 await admin.delete(MODEL, name, revision=added.revision)
 
 
-async def _progress(client: RoostClient, name: str, total_bytes: int, on_behalf_of: str) -> AsyncGenerator[tuple[int, int], None]:
+async def _progress(client: RoostClient, name: str, total_bytes: int, on_behalf_of: str) -> AsyncGenerator[tuple[int, int]]:
     done_bytes = 0
     loading = asyncio.ensure_future(_load(client, name, on_behalf_of))
     try:

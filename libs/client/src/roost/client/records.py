@@ -78,7 +78,7 @@ class RecordsClient:
                         tokens = {each.key: each.prompt_tokens + each.output_tokens for each in await self.usage(chosen, ["key"])}
                         for name in names:
                             used.setdefault(name, {})[field] = tokens.get(name, 0)
-        except (RoostError, TimeoutError):
+        except RoostError, TimeoutError:
             return {}
         return used
 
@@ -92,7 +92,7 @@ class RecordsClient:
                     times = (await self.call("GetLastUse", wire.GetLastUseRequest(keys=[key.name for key in part]))).at
                     # An earlier key may have had the name.
                     found |= {key.name: at if (at := times.get(key.name, 0.0)) >= key.details.get("created_at", 0) else 0.0 for key in part}
-        except (RoostError, TimeoutError):
+        except RoostError, TimeoutError:
             return {}
         return found
 

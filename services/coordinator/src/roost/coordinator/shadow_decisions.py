@@ -75,7 +75,7 @@ class ShadowDecisions:
             async with open_channel(address, tls=self._tls, has_retries=False) as channel:
                 theirs = await scheduler_pb2_grpc.SchedulerStub(channel).Schedule(wire, timeout=CALL_TIMEOUT_S)
             ours = self._shell.preview(request)
-        except (grpc.aio.AioRpcError, CannotStart, RoostError):  # no worker is available, or the sidecar is unreachable
+        except grpc.aio.AioRpcError, CannotStart, RoostError:  # no worker is available, or the sidecar is unreachable
             self._metrics.record_failed_comparison()
             return
         self._metrics.compared(regret_s(self._shell.placer, request, ours.worker_id, theirs.worker_id))

@@ -34,7 +34,7 @@ def translate_errors() -> Iterator[None]:
         ) from error
 
 
-async def with_translated_errors(events: AsyncGenerator[Event, None]) -> AsyncGenerator[Event, None]:
+async def with_translated_errors(events: AsyncGenerator[Event]) -> AsyncGenerator[Event]:
     """Yield `events`, translating their errors with `translate_errors`."""
     with translate_errors():
         async with aclosing(events):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter as Tally
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
@@ -45,7 +45,7 @@ _USUAL_FAILURES: Final = (
 )
 _OUTCOMES: Final[Mapping[str, str]] = {"ok": "ok", "cancelled": "cancelled", **dict.fromkeys(CALLERS_FAULTS, "rejected")}
 
-Exemplar: TypeAlias = dict[str, str] | None
+type Exemplar = dict[str, str] | None
 """The `trace_id` of a sampled request, which links a latency sample to its trace."""
 
 

@@ -45,7 +45,7 @@ class GatewayPlayground:
         models.sort(key=lambda each: (not each.ready_on, each.model.name))
         return [each.model.name for each in models if not (only_chat and each.model.cannot_generate)]
 
-    async def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json], None]:
+    async def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json]]:
         """Run a prompt and yield its events. Each has a `kind`, and `at_s`, the seconds since the prompt arrived. Raises RoostError."""
         content = Chat((*prompt.history, ChatMessage("user", prompt.text))) if prompt.is_chat else prompt.text
         request = GatewayRequest(PROTOCOL, prompt.model, content, f"playground-{secrets.token_hex(6)}", _options(prompt))

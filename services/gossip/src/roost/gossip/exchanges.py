@@ -49,7 +49,7 @@ class Exchanges:
                 await self._respond(reader, writer, handler)
         except Rejected as rejected:
             self._counters.count(rejected.reason)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError:
             self._counters.count("streams_broken")
         finally:
             self._served -= 1
@@ -76,7 +76,7 @@ class Exchanges:
                 return await self._round_trip(request)
         except Rejected as rejected:
             self._counters.count(rejected.reason)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError, UnicodeError):  # UnicodeError: an invalid host name
+        except OSError, TimeoutError, asyncio.IncompleteReadError, UnicodeError:  # UnicodeError: an invalid host name
             pass
         return None
 
@@ -125,7 +125,7 @@ async def connect_to_first(addresses: list[Address], timeout_s: float) -> tuple[
         try:
             async with asyncio.timeout(timeout_s / left):
                 return await asyncio.open_connection(*address)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             continue
     return await asyncio.open_connection(*addresses[-1])
 

@@ -31,7 +31,7 @@ async def _add_outcome(others: OtherSidecars, record: scheduler_pb2.DecisionReco
     try:
         async with open_channel(address, tls=others.tls, has_retries=False) as channel:
             response = await gossip_pb2_grpc.GossipStub(channel).GetDecisionOutcome(request, timeout=TIMEOUT_S)
-    except (grpc.aio.AioRpcError, CannotStart):
+    except grpc.aio.AioRpcError, CannotStart:
         return
     if not response.HasField("outcome"):
         return

@@ -37,7 +37,7 @@ def version_of(path: Path) -> FileVersion | None:
     """Return the present version of the file that `path` leads to, or None if there is none."""
     try:
         found = path.stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return FileVersion(found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns)
 
@@ -116,7 +116,7 @@ def _read_stamp(path: Path, note: Path, *, is_users: bool = False) -> str | None
         noted = json.loads(note.read_text("utf-8"))
         sha256 = noted["sha256"]
         return str(sha256) if noted == _stamp_content(path, sha256, is_users=is_users) else None
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         return None
 
 

@@ -60,7 +60,7 @@ def _is_local(host: str) -> bool:
         return True
     try:
         found = socket.getaddrinfo(host.partition("%")[0], None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # only a proxy can reach it
+    except OSError, UnicodeError:  # only a proxy can reach it
         return False
     addresses = (ipaddress.ip_address(each[4][0]) for each in found)
     unmapped = (getattr(each, "ipv4_mapped", None) or each for each in addresses)

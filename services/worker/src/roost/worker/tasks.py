@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from contextlib import asynccontextmanager, suppress
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 @asynccontextmanager
@@ -22,7 +19,7 @@ async def task_scope() -> AsyncIterator[asyncio.TaskGroup]:
         raise
 
 
-async def until(event: asyncio.Event, work: Coroutine[None, None, T]) -> T | None:
+async def until[T](event: asyncio.Event, work: Coroutine[None, None, T]) -> T | None:
     """Run `work` and return its result. If `event` is set first, cancel `work`, wait for it to end and return None."""
     task = asyncio.ensure_future(work)
     waiter = asyncio.ensure_future(event.wait())

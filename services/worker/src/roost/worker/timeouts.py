@@ -19,7 +19,7 @@ def cpu_slowdown(loadavg: Path = Path("/proc/loadavg")) -> float:
     try:
         runnable = int(loadavg.read_text().split()[3].partition("/")[0])
         cpus = len(os.sched_getaffinity(0))
-    except (OSError, ValueError, IndexError, AttributeError):
+    except OSError, ValueError, IndexError, AttributeError:
         return 1.0
     return min(MAX_SLOWDOWN, max(1.0, runnable / cpus / TOLERATED_THREADS_PER_CPU))
 

@@ -23,7 +23,7 @@ class CompletionsClient:
     def __init__(self, http: httpx.AsyncClient) -> None:
         self._http = http
 
-    async def generate(self, model: str, prompt: str, *, max_tokens: int, timeout_s: float) -> AsyncGenerator[Token, None]:
+    async def generate(self, model: str, prompt: str, *, max_tokens: int, timeout_s: float) -> AsyncGenerator[Token]:
         """Yield each piece of text as a token. Raises HttpRequestFailed."""
         body = {"model": model, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "stream": True}
         index, lines = 0, []

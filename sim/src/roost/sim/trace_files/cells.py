@@ -107,7 +107,7 @@ class Locale:
                 raise ValueError(f"{cell!r} is ambiguous; write {text[:-4]}{text[-3:]} or {text[:-4]}.{text[-3:]}0")
         try:
             number = float(text.replace("," if marks[0] == "." else ".", "").replace(",", "."))
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             number = math.nan
         if not math.isfinite(number):
             raise ValueError(f"{cell!r:.80} is not a number" if cell else "is empty")
@@ -129,7 +129,7 @@ class Locale:
         year_last = _YEAR_LAST.match(text)
         try:
             moment = date_parser.parse(text, default=_UNSET, dayfirst=bool(year_last and self._day_first), tzinfos=_zone)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             moment = _UNSET
         if moment.year == _UNSET.year or not (year_last or _HAS_YEAR.search(text) or "-" in text):
             raise ValueError(f"{text!r:.80} is not a date and time; write it as 2024-05-10 18:15:46")

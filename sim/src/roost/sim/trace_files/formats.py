@@ -104,7 +104,7 @@ _JSON_START: Final = re.compile(r"\s*(\{|\[\s*(\{|$))")
 _TEXT_COLUMNS: Final = frozenset({"model", "Model", "app", "func", "HashApp", "HashFunction"})
 
 
-def read_entries(path: Path, seed: int, *, with_blocks: bool) -> Generator[tuple[int, TraceEntry], None, None]:
+def read_entries(path: Path, seed: int, *, with_blocks: bool) -> Generator[tuple[int, TraceEntry]]:
     """Yield each entry with its line number, in file order. `with_blocks` reads Mooncake's ids. Raises UnreadableTrace, OSError."""
     if path.is_dir() or is_archive(path):
         files = read_folder(path) if path.is_dir() else read_archive(path)

@@ -34,7 +34,7 @@ class UnreadableTrace(ValueError):
         self.column = column
 
 
-def read_lines(path: Path) -> Generator[str, None, None]:
+def read_lines(path: Path) -> Generator[str]:
     """Yield a text file's lines, detecting its compression and encoding from the content. Raises UnreadableTrace, OSError."""
     count = 0
     with ExitStack() as stack:

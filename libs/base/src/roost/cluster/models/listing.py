@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from roost.cluster.worker_state import CatalogueModel
 
@@ -18,15 +18,12 @@ class KnownModel(Protocol):
     def ready_on(self) -> tuple[str, ...]: ...
 
 
-T = TypeVar("T", bound=KnownModel)
-
-
-def runnable(models: Sequence[T]) -> list[T]:
+def runnable[T: KnownModel](models: Sequence[T]) -> list[T]:
     """Leave out the models that no worker can run."""
     return [each for each in models if each.ready_on or not each.model.cannot_run]
 
 
-def listed(models: Sequence[T]) -> list[T]:
+def listed[T: KnownModel](models: Sequence[T]) -> list[T]:
     """Leave out the models that no worker can run and, once the user has models, the built-in ones. A loaded model is always shown."""
     usable = runnable(models)
     has_own = any(each.model.engine and not each.model.is_builtin and each.model.group is None for each in usable)

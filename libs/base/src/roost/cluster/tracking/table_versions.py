@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, ItemsView, Iterator, Mapping, ValuesView
 from types import MappingProxyType
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
 SMALL = 128  # entries; up to this size, copying is cheaper than an overlay and faster to read
 
 
-class TableVersion(Mapping[str, T], Generic[T]):
+class TableVersion[T](Mapping[str, T]):
     """An immutable, thread-safe dict that is cheap to update: it shares a base dict and stores only its changes (None marks a removal)."""
 
     __slots__ = ("_overlay", "_size", "_table")
@@ -79,7 +77,7 @@ class TableVersion(Mapping[str, T], Generic[T]):
         return self.copy().values()
 
 
-def edited(before: Mapping[str, T], updates: Mapping[str, T], removed: Collection[str] = ()) -> Mapping[str, T]:
+def edited[T](before: Mapping[str, T], updates: Mapping[str, T], removed: Collection[str] = ()) -> Mapping[str, T]:
     """Return a copy of the table `before`, with the `removed` keys dropped and `updates` applied. No updated value may be None."""
     if isinstance(before, dict):
         table = before.copy()

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.cluster.errors import InvalidField
 
 MAX_CATALOGUE: Final = 10_000  # same as the limit on resident models
-T = TypeVar("T")
 
 
 def check_length(field: str, length: int, at_most: int) -> None:
@@ -16,7 +15,7 @@ def check_length(field: str, length: int, at_most: int) -> None:
         raise InvalidField(field, f"has {length} entries; at most {at_most} are allowed")
 
 
-def bounded_list(field: str, entries: Sequence[T], at_most: int) -> Sequence[T]:
+def bounded_list[T](field: str, entries: Sequence[T], at_most: int) -> Sequence[T]:
     """Check a repeated field's length and copy it to a list, which is twice as fast to iterate. Raises InvalidField."""
     length = len(entries)
     if length > at_most:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.cluster.conversations import NO_CONVERSATIONS
 from roost.cluster.errors import InvalidField
@@ -39,8 +39,6 @@ from roost.v1 import messages_pb2
 
 MARGIN_BYTES: Final = 64 * 1024  # reserved for the message that wraps a report
 ENTRY_BYTES: Final = 6  # maximum encoding overhead per list entry
-
-T = TypeVar("T")
 
 
 class CatalogueParts:
@@ -168,7 +166,7 @@ def _apply_delta(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> Wo
     return build_state(wire, models, timings, changes, pools, stored, rates, before.conversations)
 
 
-def _apply_changes(field: str, before: Mapping[str, T], updated: Mapping[str, T], removed: Sequence[str]) -> Mapping[str, T]:
+def _apply_changes[T](field: str, before: Mapping[str, T], updated: Mapping[str, T], removed: Sequence[str]) -> Mapping[str, T]:
     """Apply a delta report's changes to one per-model table of a worker's state. Return `before` itself if there are none."""
     if not updated and not removed:
         return before

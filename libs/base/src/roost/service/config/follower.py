@@ -151,7 +151,7 @@ class ConfigFollower:
                 try:
                     while True:
                         await call.write(await outbox.get())
-                except (asyncio.InvalidStateError, grpc.aio.AioRpcError):  # the reader gets the call's status
+                except asyncio.InvalidStateError, grpc.aio.AioRpcError:  # the reader gets the call's status
                     pass
 
             async def respond(query: WorkerQuery) -> None:

@@ -50,7 +50,7 @@ def whole_files(folder: Path) -> list[UploadedFile]:
         listed = json.loads((folder / MANIFEST).read_bytes())["files"]
         files = [UploadedFile(name=name, size_bytes=size_bytes, sha256=sha256) for name, (size_bytes, sha256) in listed.items()]
         is_whole = upload_id(files) == folder.name and all((folder / file.name).stat().st_size == file.size_bytes for file in files)
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, InvalidField):
+    except OSError, ValueError, LookupError, TypeError, AttributeError, InvalidField:
         return []
     return files if is_whole else []
 

@@ -20,6 +20,6 @@ def stated_quantization(path: Path) -> str:
     """Return a name such as "Q4_K_M", or "" if the file states none that is known, or cannot be read. Blocks."""
     try:
         number = read_header(path).metadata.get("general.file_type")
-    except (BadGguf, OSError):
+    except BadGguf, OSError:
         return ""
     return _NAMES[number].strip("-") if isinstance(number, int) and 0 <= number < len(_NAMES) else ""

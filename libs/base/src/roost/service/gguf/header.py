@@ -258,7 +258,7 @@ class _Reader:
         try:
             for _ in range(count):
                 at += 8 + unpack(content, at)[0]
-        except (struct.error, OverflowError):
+        except struct.error, OverflowError:
             at = len(content) + 1
         self._skip(at - self.at)
 

@@ -21,7 +21,7 @@ def kind_of(path: Path) -> FileKind | None:
     try:
         found = path.stat()
         return None if later_shard_number(path) else _cached_kind(path, (found.st_ino, found.st_size, found.st_ctime_ns))
-    except (BadGguf, OSError):  # its load says what is wrong
+    except BadGguf, OSError:  # its load says what is wrong
         return None
 
 

@@ -64,7 +64,7 @@ def ollama_models(folder: Path, indexes: Iterable[PurePath]) -> FolderModels:
             skipped[path] = f"Ollama's {name}: {error}"
         except OSError as error:
             skipped[path] = f"Ollama's {name}: {error.filename}: {error.strerror}"
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        except ValueError, LookupError, TypeError, AttributeError, RecursionError:
             skipped[path] = f"Ollama's {name}: its manifest or parameters are damaged; run `ollama pull {name}`"
         else:
             unapplied += [(store, setting, name) for setting in found[-1].unapplied]

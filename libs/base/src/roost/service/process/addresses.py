@@ -101,7 +101,7 @@ def _resolves_externally(name: str) -> bool:
     """Return whether `name` resolves to non-loopback addresses only. Debian maps a machine's own name to loopback."""
     try:
         found = socket.getaddrinfo(name, None)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return all(not ipaddress.ip_address(str(address[0]).partition("%")[0]).is_loopback for *_, address in found)
 
@@ -114,7 +114,7 @@ def _own_addresses(families: Sequence[socket.AddressFamily], towards: Iterable[t
             with socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.connect(target)
                 yield str(probe.getsockname()[0]).partition("%")[0]
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             continue
 
 

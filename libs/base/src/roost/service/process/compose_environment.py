@@ -71,7 +71,7 @@ def _is_on_hosts_loopback(url: str) -> bool:
         return False
     try:
         socket.create_connection(("127.0.0.1", int(found["port"])), timeout=1).close()  # succeeds with `network_mode: host`
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return True
     return False
 

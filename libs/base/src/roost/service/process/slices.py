@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 SLICE_ITEMS: Final = 200  # about 3 ms of encoding or decoding models
 
-T = TypeVar("T")
 
-
-async def collect_in_slices(items: Iterable[T]) -> list[T]:
+async def collect_in_slices[T](items: Iterable[T]) -> list[T]:
     """Run a lazy iterable to its end, and let other tasks run after every SLICE_ITEMS items. They may change its source.
 
     A thread would be slower for the streams: the event loop would wait for the GIL after each system call.

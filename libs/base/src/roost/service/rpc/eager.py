@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import types
 from collections.abc import Callable, Coroutine, Generator
-from typing import Final, TypeVar
+from typing import Final
 
-HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
 HandlerCoroutine = Coroutine[object, object, None]
 _MARK: Final = "is_eager"
 
 
-def eager(handler: HandlerT) -> HandlerT:
+def eager[HandlerT: Callable[..., object]](handler: HandlerT) -> HandlerT:
     """Mark an RPC handler to be started without an asyncio task, for speed. The handler must not use timeouts or task groups."""
     vars(handler)[_MARK] = True
     return handler
@@ -28,7 +27,7 @@ async def resume_in_task(coroutine: HandlerCoroutine, awaited: object) -> None:
 
 
 @types.coroutine
-def _drive(coroutine: HandlerCoroutine, awaited: object) -> Generator[object, object, None]:
+def _drive(coroutine: HandlerCoroutine, awaited: object) -> Generator[object, object]:
     try:
         while True:
             try:

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, Awaitable, Callable
-from typing import Generic, TypeVar, cast
+from typing import TypeVar, cast
 
 from google.protobuf.message import DecodeError
 
 from roost.service.rpc.streams import Continuation, malformed_message
 
 Wire = TypeVar("Wire")
-T = TypeVar("T")
 
 
-class Incoming(Generic[T]):
+class Incoming[T]:
     """Iterates over a stream's messages, decoded by `read`. Raises InvalidField for malformed bytes, and the errors of `read`."""
 
     def __init__(self, wires: AsyncIterable[Wire], read: Callable[[Wire], T]) -> None:

@@ -13,7 +13,7 @@ import time
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from typing import Final, TypeAlias, TypeVar, cast
+from typing import Final, TypeVar, cast
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -28,11 +28,11 @@ from roost.service.telemetry.metrics import GrpcMetrics
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
-Context: TypeAlias = grpc.aio.ServicerContext[object, object]
+type Context = grpc.aio.ServicerContext[object, object]
 Behaviour = Callable[[object, Context], Awaitable[object]]
-Generating = Callable[[object, Context], AsyncGenerator[object, None]]
+Generating = Callable[[object, Context], AsyncGenerator[object]]
 Deserialize = Callable[[bytes], object]
-Handler: TypeAlias = "grpc.RpcMethodHandler[Request, Response]"
+type Handler[Request, Response] = grpc.RpcMethodHandler[Request, Response]
 
 _HANDLER_FACTORIES: Final = {
     (False, False): ("unary_unary", grpc.unary_unary_rpc_method_handler),
@@ -127,7 +127,7 @@ class ErrorInterceptor(WrappingInterceptor):
                 await _reject(context, malformed_message())
             try:
                 return await behaviour(request, context)
-            except (asyncio.CancelledError, grpc.aio.AbortError):
+            except asyncio.CancelledError, grpc.aio.AbortError:
                 raise
             except grpc.aio.InternalError as error:  # the write failed because the peer is gone: treat as cancelled
                 raise asyncio.CancelledError from error

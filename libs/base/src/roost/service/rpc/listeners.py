@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Sequence
-from typing import Final, Literal, Protocol, TypeAlias
+from typing import Final, Literal, Protocol
 
 import grpc
 
@@ -23,7 +23,7 @@ from roost.service.rpc.interceptors import WrappingInterceptor
 from roost.service.rpc.server_tls import server_credentials
 from roost.service.tls import TlsFiles
 
-Front: TypeAlias = Literal["native", "grpc"]
+Front = Literal["native", "grpc"]  # no `type` statement, since the flags read its values
 DEFAULT_FRONT: Final[Front] = "native"
 
 MAX_PENDING_REQUESTS: Final = 100_000  # with the default, grpc.aio dropped half of 5,000 report streams opened at once

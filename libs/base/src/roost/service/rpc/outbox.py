@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -12,10 +12,8 @@ from roost.service.rpc.streams import Write
 MAX_BYTES: Final = 16 << 20
 _OVERHEAD_BYTES: Final = 512  # of one queued message
 
-M = TypeVar("M", bound=Message)
 
-
-class StreamOutbox(Generic[M]):
+class StreamOutbox[M: Message]:
     """The unsent messages of one stream."""
 
     def __init__(self) -> None:

@@ -119,7 +119,7 @@ async def _receive_single(requests: AsyncIterable[object], limiter: ReceiveLimit
     """Receive a stream's single request. Raises InvalidField if it is missing or malformed."""
     if limiter is not None:
         await limiter.acquire()
-    messages = cast("AsyncGenerator[object, None]", aiter(requests))
+    messages = cast("AsyncGenerator[object]", aiter(requests))
     try:
         return await anext(messages)
     except DecodeError:

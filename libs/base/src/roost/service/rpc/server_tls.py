@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 import grpc
 
@@ -17,7 +17,6 @@ from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles, read_validated
 
 log = get_logger()
-T = TypeVar("T")
 
 
 def server_credentials(tls: TlsFiles) -> grpc.ServerCredentials:
@@ -47,7 +46,7 @@ def server_context(tls: TlsFiles, alpn_protocol: str = "h2", *, requires_certifi
     return current.first
 
 
-class _ReloadingTls(Generic[T]):
+class _ReloadingTls[T]:
     """Reloads TLS files when they change. Invalid new files are logged once and ignored."""
 
     def __init__(self, tls: TlsFiles, read: Callable[[TlsFiles], T]) -> None:

@@ -16,7 +16,6 @@ from grpc import aio
 
 from roost.cluster.errors import InvalidField, ServerStopping
 
-T = TypeVar("T")
 T_contra = TypeVar("T_contra", contravariant=True)
 
 Continuation = Callable[[], Awaitable[None]]
@@ -44,7 +43,7 @@ class ResponseWriter(Protocol[T_contra]):
     async def write(self, message: T_contra, /) -> None: ...
 
 
-async def open_writer(call: ResponseWriter[T]) -> Write[T]:
+async def open_writer[T](call: ResponseWriter[T]) -> Write[T]:
     """Return a `write` function that serializes concurrent writes, as gRPC requires, and raises PeerGone on a broken call.
 
     Initial metadata is sent first. If it went with a `write` that was cancelled, grpc.aio would send it again and fail.
@@ -64,7 +63,7 @@ async def open_writer(call: ResponseWriter[T]) -> Write[T]:
     return write_locked
 
 
-async def open_poster(call: ResponseWriter[T]) -> Callable[[T], Continuation | None]:
+async def open_poster[T](call: ResponseWriter[T]) -> Callable[[T], Continuation | None]:
     """Return a synchronous function that sends one response on a gRPC stream. This saves an await per message.
 
     The function returns None once the response is sent. If sending has to wait, it returns an async function for the caller to run. The

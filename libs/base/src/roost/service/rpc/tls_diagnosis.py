@@ -21,7 +21,7 @@ async def diagnose_tls(host: str, port: int, tls: TlsFiles, timeout_s: float) ->
     try:
         async with asyncio.timeout(timeout_s):
             return await _diagnose(host, port, tls)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

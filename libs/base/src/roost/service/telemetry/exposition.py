@@ -206,7 +206,7 @@ def _identify_reader(guard: HttpGuard, environ: WSGIEnvironment, *, is_required:
     try:
         reader = guard.identify(guard.caller_of(environ))
         guard.check(reader, READ_METHOD)
-    except (NotIdentified, NotAllowed):
+    except NotIdentified, NotAllowed:
         if is_required:
             raise
         return None

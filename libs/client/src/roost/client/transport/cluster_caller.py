@@ -96,7 +96,7 @@ async def accepts_connections(address: str) -> bool:
     try:
         async with asyncio.timeout(DIAGNOSIS_S):
             _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         return False
     writer.close()
     return True
@@ -198,7 +198,7 @@ class ClusterCaller:
         self._schedulers.record_success(target, self._now())
         return response
 
-    async def stream(self, rpc: Stream[Request, Response], request: Request, *, timeout_s: float) -> AsyncGenerator[Response, None]:
+    async def stream(self, rpc: Stream[Request, Response], request: Request, *, timeout_s: float) -> AsyncGenerator[Response]:
         """Yield the responses of a streaming RPC from the first scheduler that responds, for at most `timeout_s`. Raises like `call`."""
         failures: list[Failure] = []
         for target in self._schedulers.order():
@@ -220,7 +220,7 @@ class ClusterCaller:
                 return
         raise ClusterUnreachable(failures)
 
-    async def watch(self, rpc: Stream[Request, Response], request: Request, *, pause_s: float) -> AsyncGenerator[Response, None]:
+    async def watch(self, rpc: Stream[Request, Response], request: Request, *, pause_s: float) -> AsyncGenerator[Response]:
         """Yield the responses of a streaming RPC, and call it again `pause_s` after each stream ends. Raises like `call`."""
         while True:
             async with aclosing(self.stream(rpc, request, timeout_s=WATCH_CALL_S)) as responses:
@@ -230,7 +230,7 @@ class ClusterCaller:
 
     async def _stream_target(
         self, target: Target, rpc: Stream[Request, Response], request: Request, timeout_s: float
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         async with self._connected(target, REACH_TIMEOUT_S) as channel:
             call = rpc(channel)(request, timeout=timeout_s)
             try:

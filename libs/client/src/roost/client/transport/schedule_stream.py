@@ -140,7 +140,7 @@ class _Stream:
                 try:
                     await connect(channel, REACH_TIMEOUT_S)
                     await self._read_responses(SchedulerStub(channel).ScheduleStream())
-                except (CannotConnect, grpc.aio.AioRpcError):
+                except CannotConnect, grpc.aio.AioRpcError:
                     self._channels.forget(str(self._target))
                     raise
         except CannotConnect as error:

@@ -18,7 +18,7 @@ import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from roost.placement.cost.memory import Victim
 from roost.placement.decision import Move
@@ -30,9 +30,6 @@ from roost.placement.state.candidate import Candidate
 RECHECK_S = 0.5  # per model
 MAX_WORKERS_CHECKED = 16
 MAX_COOLDOWNS = 1_024  # per table; the oldest entries are dropped
-
-
-Key = TypeVar("Key", str, tuple[str, str])
 
 
 class _MigrationOption(NamedTuple):
@@ -152,11 +149,11 @@ class Migration(Plan):
             _stamp(self._worker_moved_at, move.to, now)
 
 
-def _is_within(since: Mapping[Key, float], name: Key, seconds: float, now: float) -> bool:
+def _is_within[Key: (str, tuple[str, str])](since: Mapping[Key, float], name: Key, seconds: float, now: float) -> bool:
     return now - since.get(name, float("-inf")) < seconds
 
 
-def _stamp(since: dict[Key, float], name: Key, now: float) -> None:
+def _stamp[Key: (str, tuple[str, str])](since: dict[Key, float], name: Key, now: float) -> None:
     since.pop(name, None)
     since[name] = now  # keeps the dict in order of time
     if len(since) > MAX_COOLDOWNS:

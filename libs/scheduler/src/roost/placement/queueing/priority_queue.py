@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from roost.cluster.errors import NoCapacity
 from roost.cluster.names import PRIORITIES, check_priority
@@ -23,8 +22,6 @@ RETRY_AFTER_S = 1.0  # a full queue advances within about one service time
 
 _EMPTY_DEPTHS = (0,) * PRIORITIES
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
 class QueueHandle:
@@ -34,14 +31,14 @@ class QueueHandle:
 
 
 @dataclass(slots=True)
-class _Waiting(Generic[T]):
+class _Waiting[T]:
     item: T
     priority: int
     urgency_s: float  # priority * aging_s - arrival; higher is served first
     is_at_top: bool
 
 
-class PriorityQueue(Generic[T]):
+class PriorityQueue[T]:
     """A bounded priority queue with aging. Times are in seconds and must not decrease."""
 
     def __init__(self, *, capacity: int, aging_s: float = 10.0) -> None:

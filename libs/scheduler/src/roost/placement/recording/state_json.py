@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from operator import index
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from roost.cluster.conversations import HeldConversation, HeldConversations, changes_between, check_conversation, with_changes
 from roost.cluster.memory.pool_checks import check_footprint, check_pools
@@ -37,17 +37,15 @@ from roost.cluster.worker_state import (
 )
 from roost.placement.decision import Action
 
-E = TypeVar("E")
 Json = None | bool | int | float | str | Sequence["Json"] | Mapping[str, "Json"]
 Fields = dict[str, Json]
 Rows = Sequence[Sequence[Any]]
 
 # What a missing key means in a worker's first report.
 _BLANK: Final = WorkerState("blank", slots=1)
-V = TypeVar("V")
 
 
-class EnumCodec(Generic[E]):
+class EnumCodec[E]:
     """Convert between an enum's members and their stored strings, which are part of the file format and independent of Python names."""
 
     def __init__(self, members: Mapping[str, E]) -> None:
@@ -360,7 +358,7 @@ def _timing_to_json(timing: ModelTiming) -> tuple[Json, ...]:
     return measured if timing.service_samples else measured[: 3 if timing.prompt_token_s else 2]
 
 
-def _is_same(one: Mapping[str, V], other: Mapping[str, V]) -> bool:
+def _is_same[V](one: Mapping[str, V], other: Mapping[str, V]) -> bool:
     """Return whether two mappings have the same items in the same order. Order matters because it affects floating-point sums."""
     return one is other or (one == other and list(one) == list(other))
 

@@ -23,6 +23,6 @@ class Ordered(Protocol[T]):
     def __len__(self) -> int: ...
 
 
-def ordered(values: Iterable[T] = ()) -> Ordered[T]:
+def ordered[T](values: Iterable[T] = ()) -> Ordered[T]:
     """Return a sorted list of `values`."""
     return cast("Ordered[T]", SortedList(values))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError, WorkerUnreachable
 from roost.cluster.worker_state import WorkerState
@@ -21,7 +21,6 @@ MAX_COMMANDS: Final = 64  # a worker runs 1 load at a time, so a longer queue in
 FIRST_REPORT_S: Final = 10.0  # a worker sends its first report as soon as it connects
 
 WorkerMessage = WorkerState | CommandResult
-W = TypeVar("W")
 
 
 class CommandIds:
@@ -153,7 +152,7 @@ async def first_report(messages: Incoming[WorkerMessage]) -> WorkerState | None:
     return first
 
 
-async def serve_stream(
+async def serve_stream[W](
     stream: WorkerStream,
     messages: Incoming[WorkerMessage],
     write: Write[W | Command],

@@ -33,7 +33,7 @@ def parse_location(location: str) -> Path | URL:
 def _postgresql_url(location: str) -> URL:
     try:
         url = make_url(location)  # unlike libpq, it takes a password with a plain % or /
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         return _parse_with_libpq(location)
     return _parse_with_libpq(location) if re.search(r"[,%]", url.host or "") else url.set(drivername=_DRIVER)
 
@@ -44,7 +44,7 @@ def _parse_with_libpq(location: str) -> URL:
 
     try:
         fields = {name: str(value) for name, value in conninfo_to_dict(location).items()}
-    except (ProgrammingError, ValueError):
+    except ProgrammingError, ValueError:
         fields = {}
     if not fields or not re.fullmatch(r"[0-9,]*", fields.get("port", "")):
         raise CannotStart(f"{SETTING}: must be the path of a SQLite file, or postgresql://USER:PASSWORD@HOST:PORT/NAME")

@@ -61,7 +61,7 @@ def _rows(table: Table, records: Iterable[Message], now: float) -> list[Row]:
     texts = [column.name for column in table.columns if isinstance(column.type, Text)]
     numbers, values_of, rows = [name for name in names if name not in texts], attrgetter(*names), []
     for record in records:
-        row = dict(zip(names, values_of(record), strict=True), serial=random.getrandbits(63))
+        row: Row = dict(zip(names, values_of(record), strict=True), serial=random.getrandbits(63))
         for name in texts:
             limit = MAX_TEXT_BYTES if name == "error" else MAX_TEXT
             if len(text := row[name]) > limit or "\0" in text:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.client import RoostClient
 from roost.client.records import csv_text, fields_of, stays
@@ -22,8 +22,6 @@ from roost.v1 import records_pb2 as wire
 OWN_RECORDS: Final = ("usage", "requests", "quota")
 MAX_TIMELINE_EVENTS: Final = 10_000
 _FILTER: Final = ("since", "until", "key", "tenant", "model")
-
-N = TypeVar("N", int, float)
 
 
 class RecordRoutes:
@@ -84,7 +82,7 @@ def _filter(call: AdminCall, since: str, *parameters: str) -> wire.RecordFilter:
     return chosen
 
 
-def _number(call: AdminCall, name: str, default: int, parse: Callable[[object, str], N]) -> N:
+def _number[N: (int, float)](call: AdminCall, name: str, default: int, parse: Callable[[object, str], N]) -> N:
     number = parse(call.query.get(name, default), name)
     if not 0 <= number <= 1e9:
         raise InvalidField(name, f"must be from 0 to 1,000,000,000 (got {call.query[name][:80]!r})")

@@ -33,7 +33,7 @@ BUILTIN_ROUTES: Final[Mapping[Route, Callable[[Body], BuiltinRequest]]] = {
 }
 COPIES_PER_CHOICE: Final = 2  # of the prompt: the message to the worker, and that message's bytes
 
-_Events = AsyncGenerator[GatewayEvent, None]
+_Events = AsyncGenerator[GatewayEvent]
 
 
 async def run_builtin(generations: Generations, models: ModelDirectory, call: HttpCall, route: Route, summary: RequestSummary) -> Reply:  # noqa: C901
@@ -98,7 +98,7 @@ def _requests(call: HttpCall, parsed: BuiltinRequest) -> list[GatewayRequest]:
     return requests
 
 
-async def _single(stream: _Events) -> AsyncGenerator[tuple[int, GatewayEvent], None]:
+async def _single(stream: _Events) -> AsyncGenerator[tuple[int, GatewayEvent]]:
     """Yield each event of a single-choice OpenAI response, paired with choice index 0.
 
     This fast path avoids the task and queue that merging the streams of several choices needs.
@@ -108,7 +108,7 @@ async def _single(stream: _Events) -> AsyncGenerator[tuple[int, GatewayEvent], N
             yield 0, event
 
 
-async def _merged(streams: Sequence[_Events]) -> AsyncGenerator[tuple[int, GatewayEvent], None]:
+async def _merged(streams: Sequence[_Events]) -> AsyncGenerator[tuple[int, GatewayEvent]]:
     """Yield the events of all streams as they come, each with its stream's index. The first error ends all streams."""
     queue: asyncio.Queue[tuple[int, GatewayEvent] | Exception | None] = asyncio.Queue(len(streams))
 

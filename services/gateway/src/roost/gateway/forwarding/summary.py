@@ -129,7 +129,7 @@ def _has_long_stop(stop: Raw) -> bool:
         return True
     try:
         stops = msgspec.json.decode(stop, type=str | list[str])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return True
     return any(len(one) > 1 for one in ([stops] if isinstance(stops, str) else stops))
 
@@ -144,5 +144,5 @@ def _can_continue(route: Route, fields: Fields) -> bool:
         return False
     try:
         return request_continues(names, _MESSAGES.decode(fields["messages"])[-1].role)
-    except (msgspec.DecodeError, UnicodeDecodeError, LookupError):
+    except msgspec.DecodeError, UnicodeDecodeError, LookupError:
         return False

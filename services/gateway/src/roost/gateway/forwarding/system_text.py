@@ -93,7 +93,7 @@ def with_plain_system_prompt(body: bytes) -> bytes:
         if has_system_turn:
             leading, turns = _without_system_turns(msgspec.json.decode(fields["messages"], type=list[_AnthropicTurn]))
             system, fields["messages"] = system + leading, raw(turns)
-    except (InvalidField, KeyError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except InvalidField, KeyError, msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return body
     fields.pop("system", None)
     return join_object({**fields, "system": raw(system)} if system else fields)

@@ -69,7 +69,7 @@ class StreamStart:
     headers: RawHeaders
 
 
-Reply = AsyncGenerator[FullResponse | StreamStart | bytes, None]
+Reply = AsyncGenerator[FullResponse | StreamStart | bytes]
 """A `FullResponse`, or a `StreamStart` and then bytes. May raise RoostError or ApiError at any point. Closing it cancels the request."""
 Handler = Callable[[HttpCall], Reply]
 

@@ -165,7 +165,7 @@ def api_error_of_response(status: int, body: bytes) -> ApiError:
         return ApiError(502, _SERVER, "engine_failed", "the model server did not stream its response; send the request without stream")
     try:
         parsed = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         parsed = body.decode("utf-8", "replace")
     error = parsed.get("error", parsed) if isinstance(parsed, dict) else parsed
     details = error if isinstance(error, dict) else {"message": error}

@@ -189,7 +189,7 @@ class HubLinks:
             link = HubLink(self._numbers)
             try:
                 await self._serve(address, link, answer)
-            except* (PeerGone, TimeoutError, CannotStart):
+            except* PeerGone, TimeoutError, CannotStart:
                 retry_s = RETRY_S
             except* Exception as errors:  # noqa: BLE001 - a bug must cost only this stream
                 retry_s = _report_failure(address, errors.exceptions[0], was_refused=retry_s == REFUSED_RETRY_S)

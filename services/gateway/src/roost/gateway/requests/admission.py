@@ -69,7 +69,7 @@ class Admission:
         is_first_run = not served.replaces  # a translation or a fallback is the same request
         return self._tenant_limits.serving(served.tenant, is_background=served.is_background, takes_rate=is_first_run)
 
-    async def wait_for_rate(self, served: ServedRequest) -> AsyncGenerator[Progress, None]:
+    async def wait_for_rate(self, served: ServedRequest) -> AsyncGenerator[Progress]:
         """Wait until a background request's tenant has some of its rate left, with a report each second.
 
         Raises NoCapacity at its wait limit or its timeout.

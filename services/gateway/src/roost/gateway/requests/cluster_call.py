@@ -33,7 +33,7 @@ class ClusterCalls:
         self._limits = limits
         self._clock = clock
 
-    def start(self, served: ServedRequest, *, reports_start: bool) -> AsyncGenerator[GatewayEvent, None]:
+    def start(self, served: ServedRequest, *, reports_start: bool) -> AsyncGenerator[GatewayEvent]:
         """Return the events of `RoostClient.generate` or `forward`."""
         request = served.request
         options = request.options.copy()

@@ -60,7 +60,7 @@ class Generations:
         self._calls = ClusterCalls(client, model_limits.directory, tenant_limits.tenants, limits, clock)
         self._clock = clock
 
-    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent, None]:  # noqa: C901, PLR0912 - one generator for every token
+    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent]:  # noqa: C901, PLR0912 - one generator for every token
         """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
 
         Raises that method's errors, and the gateway's own NoCapacity, NotAllowed, QuotaExceeded, ServerStopping and TenantLimit.
@@ -114,9 +114,9 @@ class Generations:
                 falls_back = is_translated(request.prompt.http.path)
             self.reporter.record_end(served, result or self._result_of_cancel(served), falls_back=falls_back)
 
-    def generate(self, request: GatewayRequest) -> AsyncGenerator[Event, None]:
+    def generate(self, request: GatewayRequest) -> AsyncGenerator[Event]:
         """Run a text generation and yield its events. This is `run()` with a narrower return type, which excludes raw HTTP chunks."""
-        return cast("AsyncGenerator[Event, None]", self.run(request))
+        return cast("AsyncGenerator[Event]", self.run(request))
 
     def _result_of_cancel(self, served: ServedRequest) -> str:
         if served.is_at_deadline(self._clock()):

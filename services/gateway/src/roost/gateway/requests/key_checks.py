@@ -12,7 +12,7 @@ from roost.gateway.records.recorder import RequestRecorder
 from roost.relay.messages import HttpChunk
 from roost.service.auth.callers import Caller
 
-Events = AsyncGenerator[Event | HttpChunk, None]
+Events = AsyncGenerator[Event | HttpChunk]
 
 
 class KeyChecks:

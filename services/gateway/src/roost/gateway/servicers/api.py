@@ -54,14 +54,14 @@ class ApiServicer(inference_pb2_grpc.InferenceServicer):
             whole = await self._calls.send(call, COMPLETIONS, body_of(request, completion_fields(request)))
             return call.writer.completion(whole)
 
-    async def StreamChat(self, request: wire.ChatRequest, context: Context) -> AsyncGenerator[wire.StreamEvent, None]:
+    async def StreamChat(self, request: wire.ChatRequest, context: Context) -> AsyncGenerator[wire.StreamEvent]:
         with self._open("StreamChat", request, context) as call:
             body = body_of(request, chat_fields(request), is_stream=True)
             async with aclosing(self._calls.stream(call, CHAT, body)) as events:
                 async for event in events:
                     yield event
 
-    async def StreamComplete(self, request: wire.CompleteRequest, context: Context) -> AsyncGenerator[wire.StreamEvent, None]:
+    async def StreamComplete(self, request: wire.CompleteRequest, context: Context) -> AsyncGenerator[wire.StreamEvent]:
         with self._open("StreamComplete", request, context) as call:
             body = body_of(request, completion_fields(request), is_stream=True)
             async with aclosing(self._calls.stream(call, COMPLETIONS, body)) as events:
@@ -141,7 +141,7 @@ class ApiServicer(inference_pb2_grpc.InferenceServicer):
         try:
             whole = await self._calls.send(call, TOKENIZE, join_object({"model": raw(model), COUNTED_REQUEST: Raw(body)}))
             return split_object(whole.body)
-        except (ApiError, InvalidField):
+        except ApiError, InvalidField:
             return {}
         finally:
             call.http.has_fallback = False

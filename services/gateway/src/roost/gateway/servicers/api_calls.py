@@ -96,7 +96,7 @@ class ApiCalls:
         call.pass_on_warning(whole.headers)
         return whole
 
-    async def stream(self, call: OpenCall, route: Route, body: bytes) -> AsyncGenerator[wire.StreamEvent, None]:
+    async def stream(self, call: OpenCall, route: Route, body: bytes) -> AsyncGenerator[wire.StreamEvent]:
         """Yield the events of a streamed chat or completion."""
         async with aclosing(self.backend.send(call.http, route, self._checked(body))) as reply:
             async for item in reply:

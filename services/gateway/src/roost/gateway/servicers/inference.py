@@ -35,12 +35,12 @@ class InferenceServicer(inference_pb2_grpc.InferenceServicer):
 
     async def Generate(
         self, request: inference_pb2.InferenceGenerateRequest, context: Context
-    ) -> AsyncGenerator[inference_pb2.InferenceGenerateResponse, None]:
+    ) -> AsyncGenerator[inference_pb2.InferenceGenerateResponse]:
         async with aclosing(self._events(request, context)) as events:
             async for event in events:
                 yield inference_pb2.InferenceGenerateResponse(event=event)
 
-    async def Chat(self, request: inference_pb2.ChatRequest, context: Context) -> AsyncGenerator[inference_pb2.ChatResponse, None]:
+    async def Chat(self, request: inference_pb2.ChatRequest, context: Context) -> AsyncGenerator[inference_pb2.ChatResponse]:
         async with aclosing(self._events(request, context)) as events:
             async for event in events:
                 yield inference_pb2.ChatResponse(event=event)
@@ -55,7 +55,7 @@ class InferenceServicer(inference_pb2_grpc.InferenceServicer):
                     response.prompt_tokens = event.usage.prompt_tokens
         return response
 
-    async def _run(self, request: InferenceRequestMessage, context: Context) -> AsyncGenerator[Event, None]:
+    async def _run(self, request: InferenceRequestMessage, context: Context) -> AsyncGenerator[Event]:
         enter_trace(context.invocation_metadata() or ())
         with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
             call = gateway_request_from_wire(request).within(context.time_remaining())
@@ -63,7 +63,7 @@ class InferenceServicer(inference_pb2_grpc.InferenceServicer):
                 async for event in events:
                     yield event
 
-    async def _events(self, request: InferenceRequestMessage, context: Context) -> AsyncGenerator[inference_pb2.TextEvent, None]:
+    async def _events(self, request: InferenceRequestMessage, context: Context) -> AsyncGenerator[inference_pb2.TextEvent]:
         async with aclosing(self._run(request, context)) as events:
             async for event in events:
                 if (wire := event_to_wire(event)) is not None:

@@ -145,7 +145,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
             finally:
                 serving.cancel()
 
-    async def _stream_responses(self, request: wire.ModelInferRequest, context: Context) -> AsyncGenerator[wire.ModelInferResponse, None]:
+    async def _stream_responses(self, request: wire.ModelInferRequest, context: Context) -> AsyncGenerator[wire.ModelInferResponse]:
         parsed = read_request(request)
         if parsed.is_streamed:
             async with aclosing(self._outputs(request, parsed, context)) as outputs:
@@ -171,7 +171,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
 
     def _outputs(
         self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None = None
-    ) -> AsyncGenerator[TextOutput, None]:
+    ) -> AsyncGenerator[TextOutput]:
         """Yield the output's pieces, the last of which has the finish reason. The responses name a group's choice of model."""
         if parsed.server_settings:
             return self._with_server_settings(request, parsed, context, time_left_s)
@@ -179,7 +179,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
 
     async def _with_server_settings(
         self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None
-    ) -> AsyncGenerator[TextOutput, None]:
+    ) -> AsyncGenerator[TextOutput]:
         """Forward the request to the model's server. If its settings are rejected and may be ignored, generate without them."""
         completion = as_completion(request, parsed)
         has_output = False
@@ -206,7 +206,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
 
     async def _generated(
         self, request: wire.ModelInferRequest, parsed: TextRequest, time_left_s: float | None
-    ) -> AsyncGenerator[TextOutput, None]:
+    ) -> AsyncGenerator[TextOutput]:
         call = GatewayRequest(PROTOCOL, request.model_name, parsed.prompt, request.id[:128] or uuid.uuid4().hex, parsed.options)
         counted = 0
         with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
@@ -222,7 +222,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
 
     async def _forwarded(
         self, request: wire.ModelInferRequest, parsed: TextRequest, completion: api.CompleteRequest, call: OpenCall
-    ) -> AsyncGenerator[TextOutput, None]:
+    ) -> AsyncGenerator[TextOutput]:
         engine = await self._calls.backend.models.engine_of(request.model_name)
         if not may_have_http_server(engine):
             name = min(parsed.server_settings)

@@ -126,7 +126,7 @@ def _server_setting(name: str, value: object, neutral: object) -> object:
     if isinstance(value, str):
         try:
             value = json.loads(value.lower() if isinstance(neutral, bool) else value)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise InvalidField(f"{SAMPLING}.{name}", f"must be a value such as {json.dumps(neutral)}") from None
     if name == "n" and value not in (None, 1):
         raise InvalidField(f"{SAMPLING}.n", "must be 1; send a request for each output")

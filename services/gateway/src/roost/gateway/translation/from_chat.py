@@ -67,7 +67,7 @@ class ChatOutput:
         """Read a response that is not streamed. Raises BadServerOutput."""
         try:
             data = _object(json.loads(whole.body))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             data = {}
         if not _list(data.get("choices")):
             raise BadServerOutput("sent a response without choices")

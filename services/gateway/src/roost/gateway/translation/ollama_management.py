@@ -55,7 +55,7 @@ class ModelManager:
         self._client = client
         self._is_open = is_open
 
-    def pull(self, call: HttpCall, source: str) -> AsyncGenerator[tuple[int, int], None]:
+    def pull(self, call: HttpCall, source: str) -> AsyncGenerator[tuple[int, int]]:
         """Start `pull_model` for the request's caller. Raises NotAllowed."""
         return pull_model(self._client, source, on_behalf_of=self._trusted(call, "add a model: use `roost pull`"))
 
@@ -157,7 +157,7 @@ class _Routes:
         await self._backend.models.update(0.0)
         yield json_line({"status": "success"}) if request.stream is False else b'{"status": "success"}\n'
 
-    async def _start_pull(self, call: HttpCall, request: OllamaBody, source: str) -> AsyncGenerator[tuple[int, int], None] | None:
+    async def _start_pull(self, call: HttpCall, request: OllamaBody, source: str) -> AsyncGenerator[tuple[int, int]] | None:
         """Return a pull's steps, or None for a served model with nothing to download. Raises NotAllowed or ApiError."""
         try:
             served = await self._snapshot(request)

@@ -178,5 +178,5 @@ async def _resolve_references(items: list[bytes | Raw], store: SharedResponses, 
 def _head(item: bytes | Raw) -> _ItemHead:
     try:
         return msgspec.json.decode(item, type=_ItemHead)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return _ItemHead()  # the model server or the translation rejects it

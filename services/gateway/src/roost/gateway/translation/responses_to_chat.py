@@ -99,7 +99,7 @@ def needs_rearranging(body: bytes) -> bool:
         return any(tool["type"] != FUNCTION for tool in request.get("tools") or ()) or any(
             item.get("role") in SYSTEM_ROLES for item in items
         )
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, AttributeError, LookupError, TypeError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError, AttributeError, LookupError, TypeError:
         return False
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import Raw
@@ -12,14 +12,13 @@ from roost.cluster.model_spec import may_have_http_server
 from roost.relay.json_fields import Fields, is_set, repaired, split_object
 
 Json = dict[str, Any]
-S = TypeVar("S", bound=msgspec.Struct)
 
 NULL: Final = Raw(b"null")
 EMPTY_OBJECT: Final = Raw(b"{}")
 _TYPE_NAMES: Final[dict[type, str]] = {dict: "an object", list: "a list", str: "a string"}
 
 
-def decode_body(body: bytes, kind: type[S]) -> tuple[S, Fields]:
+def decode_body[S: msgspec.Struct](body: bytes, kind: type[S]) -> tuple[S, Fields]:
     """Decode a JSON body into the struct `kind`. Also return the unknown fields, to pass on to the model server. Raises InvalidField."""
     body = repaired(body)
     fields = split_object(body)

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
-from typing import Generic
 
 from roost.cluster.values import value
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.messages import Status
-from roost.gossip.protocol.wire import D
 
 
 @value
@@ -98,7 +96,7 @@ Event = MemberChanged | NameConflict | EpochRaised | ClusterJoined | SeedsUnreac
 
 
 @value
-class Datagram(Generic[D]):
+class Datagram[D]:
     """A UDP packet that the gossip state machine asks its caller to send immediately."""
 
     address: Address
@@ -106,7 +104,7 @@ class Datagram(Generic[D]):
 
 
 @value
-class StreamRequest(Generic[D]):
+class StreamRequest[D]:
     """A gossip request that the node asks its caller to send over a new TCP connection.
 
     Pass the response to `Node.receive_stream_reply`, or call `Node.stream_failed`. Resolve a DNS name in `address` anew each time.

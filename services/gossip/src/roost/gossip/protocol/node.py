@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Generic
 
 from roost.gossip.protocol.config import Address, Config
 from roost.gossip.protocol.context import Identity, NodeContext, Outbox
@@ -48,13 +47,13 @@ from roost.gossip.protocol.state.hot_state import Load, restore
 from roost.gossip.protocol.state.rate_limit import RateLimiter
 from roost.gossip.protocol.streams import Streams
 from roost.gossip.protocol.timers import TimerKey, Timers
-from roost.gossip.protocol.wire import Codec, D, Rejected
+from roost.gossip.protocol.wire import Codec, Rejected
 from roost.placement.rng import Rng
 
 EPOCH_JITTER = 1_000  # range of the random epoch increase; epochs are milliseconds, so the clock catches up within 1 s
 
 
-class Node(Generic[D]):
+class Node[D]:
     """A member of the gossip cluster. `D` is the codec's encoded type: bytes, or packet objects in simulations."""
 
     def __init__(self, config: Config, rng: Rng, *, codec: Codec[D], now: float) -> None:

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import MutableSequence, Sequence
-from typing import TypeVar
 
 from roost.placement.rng import Rng
 
-T = TypeVar("T")
 
-
-def shuffle(items: MutableSequence[T], rng: Rng) -> None:
+def shuffle[T](items: MutableSequence[T], rng: Rng) -> None:
     """Shuffle `items` in place (Fisher-Yates)."""
     for i in range(len(items) - 1, 0, -1):
         j = rng.randrange(i + 1)
         items[i], items[j] = items[j], items[i]
 
 
-def sample(items: Sequence[T], count: int, rng: Rng) -> list[T]:
+def sample[T](items: Sequence[T], count: int, rng: Rng) -> list[T]:
     """Return up to `count` items, sampled without replacement, in random order."""
     if count >= len(items):
         chosen = list(items)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from roost.gossip.protocol.messages import Frame, Packet, StreamMessage
-
-D = TypeVar("D")
 
 
 class Rejected(Exception):
@@ -20,7 +18,7 @@ class Rejected(Exception):
 REJECTIONS = ("malformed", "oversized", "version", "wrong_cluster", "wrong_key", "replayed", "skewed", "crowded")
 
 
-class Codec(Protocol[D]):
+class Codec[D](Protocol):
     """Converts gossip packets to and from `D`: bytes, or objects in simulations. Decoders raise only Rejected, for any input."""
 
     def payload_bytes(self, sender: str) -> int:

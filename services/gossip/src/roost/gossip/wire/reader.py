@@ -55,7 +55,7 @@ class ByteReader:
     def name(self) -> str:
         try:
             return check_worker_name(self.take(self.number(1)).decode("ascii"))
-        except (UnicodeDecodeError, InvalidField):
+        except UnicodeDecodeError, InvalidField:
             raise Rejected("malformed") from None
 
     def address(self) -> Address:

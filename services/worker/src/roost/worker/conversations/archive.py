@@ -115,7 +115,7 @@ class ConversationArchive:
                     path.with_suffix(_DATA).stat()
                 elif (archived := self._open(path)) is not None:
                     yield archived
-            except (OSError, ValueError, LookupError, TypeError):
+            except OSError, ValueError, LookupError, TypeError:
                 self.remove(path)
 
     def _open(self, path: Path) -> Archived | None:

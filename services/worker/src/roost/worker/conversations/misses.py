@@ -115,7 +115,7 @@ def _part_of(field: str, number: int, text: bytes) -> PromptPart:
 def _messages_in(value: bytes) -> list[bytes]:
     try:
         messages = [bytes(each) for each in msgspec.json.decode(value, type=list[msgspec.Raw])]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return [value]
     if len(messages) > MAX_PARTS:
         return [*messages[:MAX_PARTS], b",".join(messages[MAX_PARTS:])]

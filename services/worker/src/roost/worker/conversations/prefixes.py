@@ -54,7 +54,7 @@ def _within_text(text: bytes, length: int) -> int:
 def _last_message_start(text: bytes, fields: Fields) -> int:
     try:
         messages = msgspec.json.decode(fields["messages"], type=list[msgspec.Raw])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return 0
     found = _TEXT_START.search(text, max(0, text.rfind(bytes(messages[-1])))) if messages else None
     return 0 if found is None else found.end()
@@ -75,7 +75,7 @@ def differing_at(fields: Fields, names: Iterable[str], offset: int) -> tuple[Fie
             marked = value[:at] + _MARK + value[at:]
             try:
                 msgspec.json.decode(marked)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 continue
             return {**fields, name: msgspec.Raw(marked)}, start + at
         break

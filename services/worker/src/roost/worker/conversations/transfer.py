@@ -83,7 +83,7 @@ class ConversationTransfer:
             async for part in parts:
                 await write(part)
 
-    async def _parts(self, saved: SavedConversation) -> AsyncGenerator[Part, None]:
+    async def _parts(self, saved: SavedConversation) -> AsyncGenerator[Part]:
         """Yield a conversation's messages. Raises StateGone if it has been dropped."""
         checksum = await asyncio.shield(saved.checksum()) if await saved.is_intact() else None
         if checksum is None or saved.file < 0:

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from roost.cluster.limits import MAX_STATE_BYTES
 from roost.cluster.sizes import format_size
 
 KV_TTL_S: Final = 10.0  # the next worker normally fetches within 0.1 s; after the lease it repeats the prefill
 
-StateT = TypeVar("StateT")
-
 
 @dataclass(frozen=True, slots=True)
-class StoredKvCache(Generic[StateT]):
+class StoredKvCache[StateT]:
     """A KV cache that waits for another worker to fetch it. It expires at time `until`, even during a transfer."""
 
     state: StateT
@@ -22,7 +20,7 @@ class StoredKvCache(Generic[StateT]):
     until: float
 
 
-class KvStore(Generic[StateT]):
+class KvStore[StateT]:
     """Stores outgoing KV caches by generation id, and reserves memory for incoming ones.
 
     Together they never exceed `limit_bytes`. Expired entries are never returned. Times are monotonic seconds.

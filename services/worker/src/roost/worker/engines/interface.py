@@ -222,7 +222,7 @@ class Exported:
 
 
 GenerationEvent = PrefillProgress | Stalled | PrefillDone | GeneratedToken | HttpChunk | Finished | Exported | Paused
-Events = AsyncGenerator[GenerationEvent, None]
+Events = AsyncGenerator[GenerationEvent]
 
 
 class UnloadFailed(Exception):
@@ -244,7 +244,7 @@ class LoadedModel(Protocol):
     def fingerprint(self) -> str:
         """Identifies the engine, weights and settings, as `name=value` pairs joined by ";". Equal strings mean equal output."""
 
-    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
+    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent]:
         """Generate a completion. Yield any `PrefillProgress`, then `PrefillDone`, the tokens, and finally `Finished`.
 
         A generation that migrates ends with `Exported` instead, and one that must go on later with `Paused`. `Stalled` may occur at any
@@ -265,7 +265,7 @@ class LoadedModel(Protocol):
 class Embedder(Protocol):
     """A loaded model that supports embeddings."""
 
-    def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
+    def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent]:
         """Compute embeddings. Yield `PrefillDone`, a `GeneratedToken` per input with its vector in `delta` and `Finished`, or `Paused`."""
 
 

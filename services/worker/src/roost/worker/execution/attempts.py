@@ -121,7 +121,7 @@ class RequestAttempts:
 
     async def stream(  # noqa: C901, PLR0912, PLR0915 - one loop, because each generator costs every token some CPU
         self, run: AdmittedRequest, accepted: AcceptedEvent, state: PendingKvCache | None
-    ) -> AsyncGenerator[GenerationEvent | Exported, None]:
+    ) -> AsyncGenerator[GenerationEvent | Exported]:
         """Send a request to its model and yield the response."""
         request, job, progress, recorder = run.request, run.job, run.progress, self._recorder
         await self._reconcile(run)

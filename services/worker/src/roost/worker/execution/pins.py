@@ -36,7 +36,7 @@ class SavedPins:
         try:
             if self._file is not None:
                 self.names = _parse(self._file.read_bytes())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             pass
         except (OSError, ValueError, RecursionError) as error:
             self._is_unreadable = True

@@ -97,7 +97,7 @@ class RequestRunner:
 
     async def generate(
         self, request: GenerationRequest, progress: RequestProgress | None = None, state: PendingKvCache | None = None
-    ) -> AsyncGenerator[GenerationEvent | Exported, None]:
+    ) -> AsyncGenerator[GenerationEvent | Exported]:
         """Run one request. Yield AcceptedEvent, optionally StartedEvent, the tokens, then CompletedEvent (or Exported on migration).
 
         Closing the generator frees the slot within one token. `progress` is updated for `request_status`. For a migrated request, `state`

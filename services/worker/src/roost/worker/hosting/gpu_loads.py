@@ -82,7 +82,9 @@ class GpuLoads:
         """
         spec, held = recipe.spec, residency.footprint or NO_FILE_YET
         cards, wanted = held.cards, spec.footprint or NO_FILE_YET
-        if wanted.gpus != len(cards) or (any(map(gt, wanted.gpu_sizes, held.gpu_sizes)) and not residency.is_retry):  # a new recipe
+        if wanted.gpus != len(cards) or (
+            any(map(gt, wanted.gpu_sizes, held.gpu_sizes, strict=False)) and not residency.is_retry
+        ):  # a new recipe
             raise WrongMemoryEstimate(self._recipes[spec.replica_name].holding, is_retry=residency.is_retry)
         spec = self.on_cards(spec, cards, is_retry=residency.is_retry)
         if not cards:
@@ -92,7 +94,9 @@ class GpuLoads:
             return await load(spec)
         capacities = self._monitor.capacities(cards)
         await self._monitor.sample()
-        if not residency.is_retry and any(map(lt, self._monitor.capacities(cards), capacities)):  # another program has just taken memory
+        if not residency.is_retry and any(
+            map(lt, self._monitor.capacities(cards), capacities, strict=False)
+        ):  # another program has just taken memory
             self._recipes.refresh(spec.replica_name)
             raise WrongMemoryEstimate(self._recipes[spec.replica_name].holding, is_retry=False)
         free_bytes = min(self._monitor.free_bytes(cards)) - self._space.context_bytes

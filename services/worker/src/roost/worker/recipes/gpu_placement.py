@@ -94,7 +94,7 @@ def _llama_layout(spec: ModelSpec, needs: LlamaNeeds, history: GpuHistory, space
                 return Footprint.of(estimates_of(placement), device_uses(needs, placement)[-1].total), placement
     sizes = _corrected(history, placement, estimates_of(placement))
     capacities = [max(pair) for pair in zip_longest(space.capacities, granted, fillvalue=0)]
-    return Footprint.of(list(map(min, sizes, capacities)), device_uses(needs, placement)[-1].total), placement
+    return Footprint.of(list(map(min, sizes, capacities, strict=False)), device_uses(needs, placement)[-1].total), placement
 
 
 def _server_layout(spec: ModelSpec, facts: Facts, space: GpuSpace, size_bytes: int, *, is_whole: bool) -> tuple[Footprint, GpuSetup]:
@@ -149,7 +149,7 @@ def _corrected(history: GpuHistory, placement: Placement, estimates: list[int]) 
     If memory use may still have been growing when it was measured, return the larger of the two.
     """
     peaks, is_complete = history.measured.get(placement, (estimates, False))
-    return list(peaks if is_complete else map(max, peaks, estimates))
+    return list(peaks if is_complete else map(max, peaks, estimates, strict=False))
 
 
 def after_start(history: GpuHistory, started: ModelSpec) -> GpuHistory:
@@ -170,12 +170,14 @@ def after_measurement(history: GpuHistory, started: ModelSpec, peaks: tuple[int,
         return history  # the entry has changed since
     key = placement_of(started)
     earlier, was_complete = history.measured.get(key, (peaks, False))
-    return replace(history, measured={**history.measured, key: (tuple(map(max, peaks, earlier)), was_complete or is_complete)})
+    return replace(
+        history, measured={**history.measured, key: (tuple(map(max, peaks, earlier, strict=False)), was_complete or is_complete)}
+    )
 
 
 def after_out_of_memory(history: GpuHistory, started: ModelSpec, free_bytes: Sequence[int]) -> GpuHistory:
     """Raise a model's estimate, unless the free memory on one of its GPUs was below it, since the estimate may then be right."""
-    if history.started is started and started.footprint is not None and all(map(ge, free_bytes, started.footprint.gpu_sizes)):
+    if history.started is started and started.footprint is not None and all(map(ge, free_bytes, started.footprint.gpu_sizes, strict=False)):
         return replace(history, factor=history.factor * OOM_FACTOR, measured={}, started=None)
     return replace(history, started=None)
 

@@ -56,7 +56,7 @@ class HeldOutput:
         """Return whether a request has been stopped too often."""
         return self._stops.get(request.generation_id, 0) >= MAX_STOPS
 
-    async def pass_on(self, events: AsyncIterator[Event], stream: Stoppable) -> AsyncGenerator[Event, None]:
+    async def pass_on(self, events: AsyncIterator[Event], stream: Stoppable) -> AsyncGenerator[Event]:
         """Yield a background request's events, each as soon as it may be sent."""
         held: deque[tuple[GenerationEvent, int]] = deque()  # each with its bytes
         may_flow, tokens = _may_be_continued(stream.request), 0

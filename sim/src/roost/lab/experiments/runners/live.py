@@ -184,7 +184,7 @@ class LiveClients:
                     self._record_event(observed, event, self._clock() - sent_at)
         except NoCapacity:
             observed.result = REFUSED
-        except (RoostError, TimeoutError):
+        except RoostError, TimeoutError:
             observed.result = FAILED
         sojourn_s = self._clock() - sent_at
         if observed.result == HIT and observed.attempts == 1 and observed.ttft_s:

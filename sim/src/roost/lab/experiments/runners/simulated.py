@@ -8,7 +8,6 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TypeVar
 
 from roost.cluster.catalogue import ModelSpec
 from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, MODEL_BYTES, PROFILE, SAMPLE_S, TIER, RunSpec, Setup, TimedFault
@@ -24,8 +23,6 @@ VARIANT_SEED_STEP = 1_000_003  # larger than any spec's seed
 TIMEOUT_S = 60.0  # same as the live runner's client timeout
 # Loopback RPC delays between CPython processes on an idle machine, as measured by `roost experiment reality`.
 LOOPBACK = Delays(ask_s=0.003, send_s=0.002, reply_s=0.001)
-ItemT = TypeVar("ItemT", bound=Hashable)
-ResultT = TypeVar("ResultT")
 
 
 def simulate_spec(spec: RunSpec, delays: Delays = LOOPBACK, variant: int = 0, *, granted: tuple[str, ...] = ()) -> RunRecord:
@@ -91,7 +88,7 @@ def simulate_all(specs: Sequence[RunSpec], jobs: int, on_done: Callable[[int, Ru
     return parallel_map(simulate_spec, longest_first, jobs, on_done)
 
 
-def parallel_map(
+def parallel_map[ItemT: Hashable, ResultT](
     function: Callable[[ItemT], ResultT], items: Sequence[ItemT], jobs: int, on_done: Callable[[int, ItemT], None]
 ) -> dict[ItemT, ResultT]:
     """Call `function` on each distinct item, using a pool of `jobs` processes, and return the results by item.

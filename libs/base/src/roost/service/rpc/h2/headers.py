@@ -5,10 +5,10 @@ from __future__ import annotations
 import binascii
 import re
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
-Header: TypeAlias = tuple[bytes, bytes]
-Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
+type Header = tuple[bytes, bytes]
+type Metadata = Iterable[tuple[str, str | bytes]]
 
 BINARY_SUFFIX: Final = "-bin"
 RESPONSE_HEADERS: Final[tuple[Header, ...]] = ((b":status", b"200"), (b"content-type", b"application/grpc"))

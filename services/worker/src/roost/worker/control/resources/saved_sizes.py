@@ -39,7 +39,7 @@ class SavedSizes:
         recipes.watch_entries(self._restore)
 
     def _restore(self, name: str) -> None:
-        recipe = self._recipes[name] if name in self._recipes else None  # noqa: SIM401 - it is no dict
+        recipe = self._recipes[name] if name in self._recipes else None
         if recipe is None or recipe.facts.model is None:
             self._saved.pop(name, None)
             return

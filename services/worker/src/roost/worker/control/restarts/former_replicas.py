@@ -28,7 +28,7 @@ class FormerReplicas:
                 case {"version": version, "replicas": list(names)} if version == VERSION and all(isinstance(each, str) for each in names):
                     return names
             why = f"it is not version {VERSION} of a list of replicas"
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, ValueError, RecursionError) as error:
             why = str(error)

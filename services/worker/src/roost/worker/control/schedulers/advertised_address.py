@@ -56,7 +56,7 @@ def _read_hosts(path: Path) -> CertificateHosts | None:
 
     try:
         return read_certificate_hosts(path.read_bytes())
-    except (OSError, ValueError):  # the file is being replaced; the server has already validated it
+    except OSError, ValueError:  # the file is being replaced; the server has already validated it
         return None
 
 

@@ -9,7 +9,7 @@ import asyncio
 import enum
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import grpc
 
@@ -78,7 +78,7 @@ class _EndReason(enum.Enum):
 
 
 @dataclass(slots=True)
-class _Session(Generic[Up, Down]):
+class _Session[Up, Down]:
     """One open gRPC stream from the worker to a scheduler. A lock serialises writes, because gRPC allows only one at a time.
 
     `last` is the last state report sent. The next report may contain only the changes since then.
@@ -130,7 +130,7 @@ class ReportSource:
     outcomes: Outcomes
 
 
-class ReportLink(Generic[Up, Down]):
+class ReportLink[Up, Down]:
     """Keeps a stream of state reports open to one scheduler, reconnecting with backoff, and executes that scheduler's commands."""
 
     def __init__(
@@ -331,7 +331,7 @@ class ReportLink(Generic[Up, Down]):
             if isinstance(rejection, WorkerSuperseded):
                 self._known_epoch = rejection.current_epoch
             return f"{error.code().name}: {error.details()}"
-        except (TimeoutError, asyncio.InvalidStateError):  # InvalidStateError: a write after the call ended
+        except TimeoutError, asyncio.InvalidStateError:  # InvalidStateError: a write after the call ended
             return _EndReason.BROKEN.value
 
     # --- logging ---

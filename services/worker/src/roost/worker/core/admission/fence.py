@@ -4,23 +4,21 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from roost.cluster.errors import StaleAttempt
 
 RETENTION_S: Final = 60.0  # a delayed older attempt arrives within this time, or its connection has died
 MAX_RETAINED: Final = 10_000  # finished generations; the fastest workers finish a few hundred per second
 
-Run = TypeVar("Run")
-
 
 @dataclass(slots=True)
-class _Generation(Generic[Run]):
+class _Generation[Run]:
     attempt: int
     run: Run | None
 
 
-class Fence(Generic[Run]):
+class Fence[Run]:
     """Rejects stale retries by remembering the highest attempt number of each running or recently finished generation request.
 
     An attempt is admitted only if its number is higher than the latest one. A finished generation is remembered for 60 s, or until 10,000

@@ -101,7 +101,7 @@ class CacheNeed(NamedTuple):
 
     def merged(self, other: CacheNeed) -> CacheNeed:
         """Return the need that covers both."""
-        return CacheNeed(*map(max, self, other))
+        return CacheNeed(*map(max, self, other, strict=False))
 
 
 NO_NEED: Final = CacheNeed()

@@ -246,7 +246,7 @@ class CommandEngine:
             return None, ""
         try:
             header = await asyncio.to_thread(read_header, file)
-        except (OSError, BadGguf):  # the server will say what is wrong
+        except OSError, BadGguf:  # the server will say what is wrong
             return None, ""
         if not store.budget_bytes:
             return header, f"engine={spec.preset}"

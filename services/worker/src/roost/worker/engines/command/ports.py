@@ -55,7 +55,7 @@ def ephemeral_ports() -> range:
     """Return the ports that the kernel assigns to outgoing connections and to programs that bind port 0."""
     try:
         first, last = map(int, EPHEMERAL_RANGE_FILE.read_text().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return IANA_EPHEMERAL_PORTS
     return range(first, last + 1)
 

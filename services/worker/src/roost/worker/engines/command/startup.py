@@ -85,5 +85,5 @@ async def _probe(client: httpx.AsyncClient, root: httpx.URL, path: str, timeout_
                 return httpx.codes.OK
             async with client.stream("GET", f"http://{root.netloc.decode()}{path}") as response:
                 return response.status_code
-    except (OSError, httpx.HTTPError):
+    except OSError, httpx.HTTPError:
         return 0

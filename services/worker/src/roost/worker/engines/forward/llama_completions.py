@@ -57,7 +57,7 @@ class LlamaCompletionRelay(ResponseRelay):
             response = msgspec.json.decode(data)
             for choice in response["choices"]:
                 self._rewrite(choice)
-        except (ValueError, LookupError, TypeError, AttributeError):  # not a completion
+        except ValueError, LookupError, TypeError, AttributeError:  # not a completion
             return data
         return msgspec.json.encode(response)
 
@@ -92,7 +92,7 @@ class LlamaNativeRelay(ResponseRelay):
     def whole_body(self, body: bytes, model_field: str) -> bytes:  # noqa: ARG002
         try:
             response = msgspec.json.decode(body, type=dict[str, Any] | list[dict[str, Any]])
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return body
         for result in response if isinstance(response, list) else [response]:
             self._finish(result)
@@ -101,7 +101,7 @@ class LlamaNativeRelay(ResponseRelay):
     def _output(self, event: Event, data: bytes) -> bytes:
         try:
             result = msgspec.json.decode(data, type=dict[str, Any])
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return super()._output(event, data)
         if result.get("stop") is True:
             self._finish(result)

@@ -34,7 +34,7 @@ class _LlamaRelay(ResponseRelay):
         try:
             response = msgspec.json.decode(body)
             self._remove(prefill, response)
-        except (ValueError, LookupError, TypeError, AttributeError):  # not a chat response
+        except ValueError, LookupError, TypeError, AttributeError:  # not a chat response
             return body
         return msgspec.json.encode(response)
 
@@ -91,7 +91,7 @@ def _without_alternatives(data: bytes) -> bytes:
         for choice in response["choices"]:
             for entry in (choice.get("logprobs") or {}).get("content") or ():
                 entry["top_logprobs"] = []
-    except (ValueError, LookupError, TypeError, AttributeError):  # not a chat response
+    except ValueError, LookupError, TypeError, AttributeError:  # not a chat response
         return data
     return msgspec.json.encode(response)
 

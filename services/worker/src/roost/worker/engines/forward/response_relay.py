@@ -78,6 +78,6 @@ def packed_embeddings(body: bytes) -> bytes:
         for entry in entries:
             numbers = msgspec.json.decode(entry["embedding"], type=list[float])
             entry["embedding"] = raw(struct.pack(f"<{len(numbers)}f", *numbers))  # msgspec writes bytes as base64
-    except (InvalidField, KeyError, OverflowError, msgspec.DecodeError):
+    except InvalidField, KeyError, OverflowError, msgspec.DecodeError:
         return body
     return join_object({**fields, "data": raw(entries)})

@@ -8,7 +8,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
@@ -73,10 +73,7 @@ class GgufModel(ABC):
         await self._process.close()
 
 
-M = TypeVar("M", bound=GgufModel)
-
-
-class GgufEngine(ABC, Generic[M]):
+class GgufEngine[M: GgufModel](ABC):
     """The base class of engines that run GGUF models.
 
     Each subclass sets `package` to the Python package that it needs, and `missing` to the error message shown if that is not installed.

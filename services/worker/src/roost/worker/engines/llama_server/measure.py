@@ -61,7 +61,7 @@ def measure(parameters: xllamacpp.CommonParams, on_failure: Callable[[], NoRetur
         device_data = _function(library, _Vector, *_MEASURE_NAMES)
         set_terminate = _function(library, ctypes.c_void_p, "_ZSt13set_terminatePFvvE")
         address = _address_of(parameters)
-    except (AttributeError, ValueError):
+    except AttributeError, ValueError:
         return []
     per_slot = 1 + (DRAFTED_TOKENS if is_speculative else 0)  # the server sets these limits in the same way
     if parameters.embedding:

@@ -239,7 +239,7 @@ class LlamaContext:
         try:
             self._context.set_state_seq_data(memory, 0)
             is_restored = keep == tokens or self._context.memory_seq_rm(0, keep, -1)
-        except (ValueError, RuntimeError):
+        except ValueError, RuntimeError:
             is_restored = False
         if not is_restored:
             self.clear()

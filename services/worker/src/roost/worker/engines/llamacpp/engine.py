@@ -80,7 +80,7 @@ class LlamaCppModel(GgufModel):
             "chat_template": str(self._spec.options.get("chat_template", "")),
         }
 
-    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
+    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent]:
         if not prompt:
             raise InvalidField("prompt", "is empty; there is nothing to continue")
         if isinstance(prompt, Chat):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 
 class Sliceable(Protocol):
@@ -19,10 +19,7 @@ class Sliceable(Protocol):
         """Whether the next slice is a prefill batch rather than a decode step."""
 
 
-G = TypeVar("G", bound=Sliceable)
-
-
-class TimeSlicer(Generic[G]):
+class TimeSlicer[G: Sliceable]:
     """Round-robin queues of prefilling and decoding generations. Picks from the queue that has had less CPU time."""
 
     def __init__(self) -> None:

@@ -160,7 +160,7 @@ class ManagedServer:
             if seen.presence is not Presence.READY:
                 why = seen.why if seen.presence is Presence.FAILED else "it accepted the call, but does not list the model as loaded"
                 raise ControlError(f"{self.api.server} did not load {model!r}: {why}")  # noqa: TRY301
-        except (ControlError, asyncio.CancelledError):
+        except ControlError, asyncio.CancelledError:
             if not self._refs.get(key):
                 with suppress(UnloadFailed):  # `poll` finds the model if the server finishes the load after all
                     await self._unload(model)

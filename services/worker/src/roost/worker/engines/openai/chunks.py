@@ -50,7 +50,7 @@ class ChunkParser(StreamParser):
         """Parse a response that was not streamed: a JSON object, or JSON lines that the server did not label as such."""
         try:
             json.loads(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             self.feed(body)
         else:
             self.feed(body.strip().translate(None, b"\r\n"))

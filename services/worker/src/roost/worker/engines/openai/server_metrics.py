@@ -29,7 +29,7 @@ async def read_metrics(server: Server, client: httpx.AsyncClient) -> str | None:
         async with scaled_timeout(server.check_timeout_s), open_response(client, request) as response:
             is_busy = response.status_code in _BUSY
             return None if is_busy else await read_text(response, MAX_METRICS_BYTES)
-    except (TimeoutError, httpx.HTTPError):
+    except TimeoutError, httpx.HTTPError:
         return None
     except httpx.InvalidURL:
         return ""
@@ -48,7 +48,7 @@ def _by_engine(metrics: str, names: tuple[str, ...]) -> list[float]:
     lines = [line for line in metrics.splitlines() if line.startswith(names)]
     try:
         samples = [sample for family in text_string_to_metric_families("\n".join(lines)) for sample in family.samples]
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         return []
     valid = [sample for sample in samples if sample.name in names and 0 <= sample.value < math.inf]
     return list({_engine_of(sample): sample.value for sample in sorted(valid, key=lambda sample: sample.value)}.values())
@@ -67,7 +67,7 @@ def cache_tokens_in(metrics: str) -> int:
             for sample in family.samples:
                 engine = _engine_of(sample)
                 by_engine[engine] = max(by_engine.get(engine, 0), _tokens_of(sample))
-    except (ValueError, LookupError, OverflowError):
+    except ValueError, LookupError, OverflowError:
         return 0
     return sum(by_engine.values())
 

@@ -91,7 +91,7 @@ def listed_models(text: str) -> dict[str, ListedModel]:
     """Map each name in a /models response, including llama.cpp's aliases, to its entry. Empty if the text is not a model list."""
     try:
         listing = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     models = listing.get("data") if isinstance(listing, dict) else None
     named = [model for model in models if isinstance(model, dict) and model.get("id")] if isinstance(models, list) else []

@@ -151,7 +151,7 @@ class ChildProcess:
             if PROC.exists() and any(_stat_fields(thread)[0] == "R" for thread in (PROC / f"{self.pid}/task").iterdir()):
                 return None
             return round(100 * sum(psutil.Process(self.pid).cpu_times()[:2]))
-        except (OSError, IndexError, psutil.Error):
+        except OSError, IndexError, psutil.Error:
             return None
 
     def is_stopped(self) -> bool:

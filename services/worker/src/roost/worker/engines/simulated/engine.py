@@ -120,7 +120,7 @@ class SimulatedModel:
     def fingerprint(self) -> str:
         return f"engine=simulated;{WEIGHTS}={self._spec.name};seed={self._seed}"
 
-    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
+    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent]:
         """Generate fake tokens with realistic prefill, decode and failover delays."""
         if sampling.logprobs is not None:
             raise InvalidField("logprobs", "are not supported by simulated models")

@@ -148,14 +148,14 @@ class SlotCalls:
             with self._watch.side_call(is_copy=False):
                 slots = (await self._client.get(f"{self._url}/slots")).raise_for_status().json()
             return {slot["id"]: _status_of(slot) for slot in slots}
-        except (httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError):
+        except httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError:
             return {}
 
     async def read_build(self) -> str:
         """Return the version of the server's llama.cpp, or on failure a text that no other run of a worker has."""
         try:
             return str((await self._client.get(f"{self._url}/props")).raise_for_status().json()["build_info"]).replace(";", " ")
-        except (httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError):
+        except httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError:
             return _UNKNOWN_BUILD
 
     async def query(self, path: str, body: bytes) -> Mapping[str, Any]:
@@ -164,7 +164,7 @@ class SlotCalls:
             with self._watch.side_call(is_copy=False):
                 response = await self._client.post(f"{self._url}{path}", content=body, headers={"Content-Type": "application/json"})
             reply = msgspec.json.decode(response.raise_for_status().content)
-        except (httpx.HTTPError, ValueError, RuntimeError):  # the request itself then finds out what is wrong
+        except httpx.HTTPError, ValueError, RuntimeError:  # the request itself then finds out what is wrong
             return {}
         return reply if isinstance(reply, dict) else {}
 

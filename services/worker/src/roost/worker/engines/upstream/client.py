@@ -11,7 +11,7 @@ import asyncio
 import json
 import math
 from collections.abc import Callable, Hashable
-from typing import Any, Final, Generic, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, TypeVar, cast
 from urllib.parse import quote, urlsplit
 
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
@@ -43,7 +43,7 @@ class Sender(Protocol):
         """Start an HTTP request and return its pending response, which also reports any failure. `on_data` is called as bytes arrive."""
 
 
-class Call(Generic[P]):
+class Call[P: StreamParser]:
     """One request to a model server. Call `read` until `is_ended`, then `result`. Leaving its `with` block ends or parks the request.
 
     The caller may set these before the first `read`:

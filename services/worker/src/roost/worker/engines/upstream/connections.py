@@ -87,7 +87,7 @@ async def _begin(client: httpx.AsyncClient, request: httpx.Request) -> httpx.Res
         request.extensions = {**request.extensions, "trace": trace}
         try:
             return await client.send(request, stream=True)
-        except (httpx.RemoteProtocolError, httpx.ReadError, httpx.WriteError):
+        except httpx.RemoteProtocolError, httpx.ReadError, httpx.WriteError:
             if not is_reused:
                 raise
 

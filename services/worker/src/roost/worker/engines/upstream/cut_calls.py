@@ -37,7 +37,7 @@ def without_cut_arguments(messages: Raw) -> Mapping[str, object]:
         if not cut:
             return {}
         repaired = msgspec.json.decode(messages)
-    except (ValueError, RecursionError):  # the server says what is wrong
+    except ValueError, RecursionError:  # the server says what is wrong
         return {}
     for at, number in cut:
         repaired[at]["tool_calls"][number]["function"]["arguments"] = "{}"

@@ -113,7 +113,7 @@ def _seconds_between(earlier: str, later: str) -> float:
     """Return the seconds between two HTTP dates, or infinity if either is invalid."""
     try:
         return (parsedate_to_datetime(later) - parsedate_to_datetime(earlier)).total_seconds()
-    except (ValueError, TypeError, IndexError, OverflowError):
+    except ValueError, TypeError, IndexError, OverflowError:
         return math.inf
 
 
@@ -138,7 +138,7 @@ def read_error(headers: Headers, body: bytes) -> tuple[object, str]:
         return None, f"redirected to {without_secrets(location).partition('?')[0][:500]}"
     try:
         parsed = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None, body[:500].decode("utf-8", "replace").strip()
     return parsed, error_text(parsed)
 

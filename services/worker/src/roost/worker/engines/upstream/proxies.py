@@ -70,7 +70,7 @@ async def is_local_host(host: str) -> bool:
     try:
         async with asyncio.timeout(RESOLVE_TIMEOUT_S):
             found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError, TimeoutError):
+    except OSError, UnicodeError, TimeoutError:
         return False
     return bool(found) and all(_is_local(str(address[0])) for *_, address in found)
 

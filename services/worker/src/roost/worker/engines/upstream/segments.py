@@ -383,7 +383,7 @@ class SegmentedResponse:
             return body
         try:
             response = msgspec.json.decode(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return body
         results = [each for each in (response if isinstance(response, list) else [response]) if isinstance(each, dict)]
         self._stream.count(dict(table(results[0].get("timings"))) if results else {})

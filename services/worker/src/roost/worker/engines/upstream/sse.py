@@ -176,7 +176,7 @@ class StreamParser:
             return b""
         try:
             event: Event | None = _EVENT.decode(data)
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+        except msgspec.DecodeError, RecursionError, UnicodeDecodeError:
             data = data.decode("utf-8", "replace").encode()
             event = _lenient_event(data)
         if event is None and may_continue:
@@ -309,7 +309,7 @@ def _lenient_event(data: bytes) -> Event | None:
     """
     try:
         fields = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(fields, dict):
         return None

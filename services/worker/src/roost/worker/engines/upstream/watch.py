@@ -188,7 +188,7 @@ class ServerWatch:
                 open_response(self._client, self._client.build_request("GET", f"{self._server.base_url}/models")),
             ):
                 return True
-        except (TimeoutError, httpx.HTTPError):
+        except TimeoutError, httpx.HTTPError:
             return False
 
     def __repr__(self) -> str:

@@ -75,7 +75,7 @@ def metadata_or_none(file: HubFile) -> HfFileMetadata | None:
     """Return a file's Hub metadata, or None if the repository has no such file."""
     try:
         return file_metadata(file)
-    except (RepositoryNotFoundError, RevisionNotFoundError):
+    except RepositoryNotFoundError, RevisionNotFoundError:
         raise
     except HfHubHTTPError as error:
         if error.response.status_code == _NOT_FOUND:

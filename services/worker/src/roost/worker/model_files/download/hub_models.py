@@ -41,7 +41,7 @@ def _weights_bytes(folder: Path, *, prefers_mistral: bool) -> int:
         names = [each.name for each in folder.iterdir()]
         chosen = weight_files(names, lambda name: (folder / name).read_bytes(), prefers_mistral=prefers_mistral)
         return sum([(folder / name).stat().st_size for name in chosen])
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return 0
 
 

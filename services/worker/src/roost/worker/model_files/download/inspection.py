@@ -136,7 +136,7 @@ async def _check_tokenizer(source: str, read: ReadStart) -> None:
 def _json(content: bytes) -> Mapping[str, object]:
     try:
         return table(json.loads(content))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
 
 

@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.v1 import worker_pb2
@@ -21,7 +21,6 @@ HEARTBEAT_S: Final = 1.0
 READER_TIMEOUT_S: Final = 60.0
 
 Write = Callable[[worker_pb2.CopyFileResponse], Awaitable[None]]
-T = TypeVar("T")
 
 
 class FileServer:
@@ -74,7 +73,7 @@ class FileServer:
                 self._sending.release()
 
 
-async def _with_heartbeats(work: Awaitable[T], write: Write) -> T:
+async def _with_heartbeats[T](work: Awaitable[T], write: Write) -> T:
     """Await `work`, and meanwhile write an empty message every second, so that the caller does not time out."""
     task = asyncio.ensure_future(work)
     try:

@@ -172,7 +172,7 @@ class FileInstaller:
             from_peer = replace(wanted, is_downloadable=False)
             try:
                 sha256 = copy(wanted, temporary) or download(temporary)
-            except (ModelLoadFailed, FetchAborted):
+            except ModelLoadFailed, FetchAborted:
                 if job.peers_sha256 and (sha256 := copy(from_peer, temporary)):
                     return sha256
                 raise

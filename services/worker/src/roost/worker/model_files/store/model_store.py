@@ -137,7 +137,7 @@ class ModelStore:
             if not is_stamped(path, stamp_of(path), spec.sha256) or not all(is_stamped(each, stamp_of(each), "") for each in others):
                 return None
             return None if self._paths.is_outdated(spec, path) else sum(each.stat().st_size for each in (path, *others))
-        except (OSError, RoostError):
+        except OSError, RoostError:
             return None
 
     def downloads_of(self, specs: Iterable[ModelSpec]) -> dict[str, Path]:

@@ -52,7 +52,7 @@ class ModelPaths:
         try:
             path = self.path_of(spec)
             return [path, *filter(None, [projector_of(spec, path) if spec.mmproj else None])]
-        except (OSError, RoostError):  # the load reports it
+        except OSError, RoostError:  # the load reports it
             return []
 
     def built_files(self, spec: ModelSpec) -> list[Path]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar, cast
+from typing import cast
 from urllib.parse import unquote
 
 import grpc
@@ -19,8 +19,6 @@ from roost.service.rpc.h2.inbox import Inbox, StreamControl
 from roost.service.rpc.h2.messages import MessageReader, NotGrpc, TooLarge
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 _CODES: Mapping[bytes, grpc.StatusCode] = {b"%d" % code.value[0]: code for code in grpc.StatusCode}
 _CODE_BY_HTTP_STATUS: Mapping[bytes, grpc.StatusCode] = {
     b"400": grpc.StatusCode.INTERNAL,
@@ -63,7 +61,7 @@ class ClientCallTransport(asyncio.Protocol):
         """Cancel a call's stream."""
 
 
-class NativeResponseStream(Generic[Response]):
+class NativeResponseStream[Response]:
     """The responses and final status of one gRPC call. The HTTP/2 connection creates this object and passes it the received frames."""
 
     def __init__(self, connection: ClientCallTransport, stream_id: int, read: Callable[[bytes], Response]) -> None:
@@ -185,7 +183,7 @@ class NativeResponseStream(Generic[Response]):
         )
 
 
-class NativeBidiStream(Generic[Request, Response]):
+class NativeBidiStream[Request, Response]:
     """The client side of a bidirectional streaming gRPC call."""
 
     def __init__(

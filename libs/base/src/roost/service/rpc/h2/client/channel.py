@@ -180,7 +180,7 @@ class NativeChannel:
                 self._connections.add(connection)
                 await connection.ready
             self.connection = connection
-        except (OSError, UnicodeError):  # OSError includes timeouts and TLS errors; UnicodeError is an invalid host name
+        except OSError, UnicodeError:  # OSError includes timeouts and TLS errors; UnicodeError is an invalid host name
             self._has_failed = True
             if connection in self._connections:
                 connection.close()

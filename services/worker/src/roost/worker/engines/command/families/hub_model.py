@@ -80,5 +80,5 @@ def _template_in(files: Mapping[str, bytes]) -> str:
 def _json(content: bytes | None) -> Table:
     try:
         return table(json.loads(content or b"{}"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
