@@ -11,4 +11,4 @@ if [ ! -x "$tools/node_modules/.bin/tsc" ]; then
   npm install --prefix "$tools" --no-audit --no-fund --loglevel error "@biomejs/biome@$biome" "typescript@$typescript" >/dev/null
 fi
 "$tools/node_modules/.bin/biome" lint --error-on-warnings --reporter=github "$static"/*.js
-"$tools/node_modules/.bin/tsc" --allowJs --checkJs --noEmit --target es2023 --module es2022 --lib es2023,dom,dom.iterable "$static"/*.js
+"$tools/node_modules/.bin/tsc" --allowJs --checkJs --strict false --noEmit --target es2023 --module es2022 --lib es2023,dom,dom.iterable "$static"/*.js

@@ -76,7 +76,7 @@ def test_deltas_give_the_reader_the_same_state_as_a_full_report(steps: list[tupl
     known = reader.read(sent(delta_to_wire(FIRST)))
     for step in steps:
         state = following(before, *step)
-        is_full = data.draw(st.booleans(), "is_full")
+        is_full = data.draw(st.booleans(), label="is_full")
         was, known = known, reader.read(sent(state_to_wire(state) if is_full else delta_to_wire(state)))
         assert known == state
         assert known.pinned_bytes == state.pinned_bytes == replace(state, changes=None).pinned_bytes
