@@ -10,6 +10,7 @@ fail() { echo "$*" >&2; exit 1; }
 create() { "$python" -m venv --clear "$1" || fail "$python cannot create a virtual environment; on Debian and Ubuntu: apt install python3-venv"; }
 
 if is_recent "$folder/bin/python"; then exit; fi
+[ ! -L "$folder" ] || fail "$folder links to an environment without Python $wanted; remove the link"
 if is_recent "$python"; then
   create "$folder"
   exit

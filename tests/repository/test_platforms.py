@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
+from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 UV = Path(sys.executable).with_name("uv")
@@ -40,3 +41,10 @@ def test_the_pinned_dependencies_have_wheels_and_only_linux_arm64_lacks_the_exac
 def test_without_pins_an_intel_mac_gets_a_cryptography_that_has_a_wheel():
     chosen = resolved(INTEL_MAC, "--no-deps", extra="cli")["cryptography"]
     assert chosen == resolved(INTEL_MAC, "--no-deps", "--only-binary", ":all:", extra="cli")["cryptography"]
+
+
+def test_the_oldest_allowed_grpcio_and_protobuf_accept_the_generated_code():
+    oldest = resolved("x86_64-manylinux_2_28", "--no-deps", "--resolution", "lowest-direct", extra="cli")
+    generated = "".join((ROOT / "libs/base/src/roost/v1" / name).read_text() for name in ("admin_pb2.py", "admin_pb2_grpc.py"))
+    for package, pattern in (("protobuf", r"Protobuf Python Version: (\S+)"), ("grpcio", r"GRPC_GENERATED_VERSION = '(\S+)'")):
+        assert Version(oldest[package]) >= Version(re.search(pattern, generated)[1])
