@@ -36,6 +36,10 @@ atexit.register(_STATE.cleanup)
 for _variable in ("GITHUB_ACTIONS", "FORCE_COLOR", "PY_COLORS"):
     os.environ.pop(_variable, None)
 
+# httpcore2 fails on a timeout of years. Roost limits that itself, but tests and real servers also call the hub's library.
+if float(os.environ.get("HF_HUB_ETAG_TIMEOUT") or 0) > 3600:
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = "3600"
+
 # Parallel tests outnumber the cores. A model's threads would then spend most of their time waiting for each other.
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ["OMP_THREAD_LIMIT"] = "1"

@@ -66,7 +66,7 @@ for server in "$@"; do
     ollama) install ollama from_conda_forge 'ollama=0.24.0=cpu*' ;;
     llama.cpp) install llama-server from_conda_forge 'llama.cpp=9222=cpu*' ;;
     whisper.cpp) install whisper-server from_conda_forge whisper.cpp=1.8.3 ;;
-    # On Python 3.11, httpcore2 2.19 fails on a very long HF_HUB_ETAG_TIMEOUT.
+    # httpcore2 2.19 fails on a very long HF_HUB_ETAG_TIMEOUT.
     transformers) install transformers from_pypi torch==2.13.0 'transformers[serving]==5.27.1' httpcore2==2.18.1 ;;
     mlserver) install mlserver from_pypi mlserver==1.7.0 mlserver-sklearn==1.7.1 scikit-learn==1.9.1 ;;
     smolvlm) install smolvlm from_hub HuggingFaceTB/SmolVLM-256M-Instruct xllamacpp==2026.10.11549 sentencepiece==0.2.3 ;;

@@ -57,6 +57,12 @@ def test_a_file_of_the_hub_is_fetched_once(hub: StubHub, content: bytes, tmp_pat
     assert [each.name for each in path.parent.iterdir() if each.is_dir()] == []
 
 
+def test_a_hub_timeout_of_years_is_accepted(hub: StubHub, content: bytes, tmp_path: Path) -> None:
+    """With telemetry, the library may first connect with a timeout of its own."""
+    years = dict.fromkeys(("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"), "1500000000")
+    assert store(hub, tmp_path, HF_HUB_DISABLE_TELEMETRY="1", **years).prepare(fetched(SOURCE), print).read_bytes() == content
+
+
 def test_a_source_may_be_fetched_before_any_catalogue_names_it(hub: StubHub, tmp_path: Path) -> None:
     output: list[str] = []
     prepare_models(Catalogue(), [f"{hub.address}/models/tiny.gguf"], tmp_path, output.append)

@@ -32,6 +32,7 @@ from roost.worker.model_files.download.http_download import (
 from roost.worker.model_files.download.hub_access import file_url, list_repository
 from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
 
+MAX_TIMEOUT_S: Final = 86_400  # users set years to mean none, which overflows in the library's HTTP client
 _NOT_FOUND: Final = 404
 _TOO_MANY_REQUESTS: Final = 429
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
@@ -40,7 +41,9 @@ _WITHOUT_HUB: Final = "offline, use a local GGUF file (path:FILE.gguf) or, in a 
 
 @contextmanager
 def hub_session(repository: str) -> Iterator[None]:
-    """Limit the library's redirects, and convert the errors of the hub and of a conversion to DownloadFailed, with a suggested fix."""
+    """Limit the library's redirects and timeouts, and convert the errors of the hub and of a conversion to DownloadFailed, with a fix."""
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, MAX_TIMEOUT_S)
+    constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, MAX_TIMEOUT_S)
     get_session().event_hooks["request"] += request_hooks(constants.ENDPOINT)
     try:
         yield
@@ -63,7 +66,7 @@ def file_metadata(file: HubFile) -> HfFileMetadata:
     rate_limit, pause_s = RateLimit(), 1
     while True:
         try:
-            return get_hf_file_metadata(file_url(os.environ, file))
+            return get_hf_file_metadata(file_url(os.environ, file), timeout=constants.HF_HUB_ETAG_TIMEOUT)
         except HfHubHTTPError as error:
             if error.response.status_code != _TOO_MANY_REQUESTS:
                 raise
