@@ -83,6 +83,7 @@ export function copyButton(element, subject) {
     getSelection().selectAllChildren(element);
     const isCopied = await navigator.clipboard?.writeText(element.textContent).then(() => true, () => false);
     button.textContent = isCopied ? "Copied" : "Press Ctrl+C";
+    button.ariaLabel = isCopied ? `Copied ${subject}` : `Press Ctrl+C to copy ${subject}`;
   });
   return button;
 }
