@@ -261,13 +261,11 @@ def test_no_module_that_is_compiled_has_an_async_with() -> None:
 @pytest.mark.sweep(0)
 def test_compiled_cores_behave_like_plain_ones_and_accept_a_python_policy(tmp_path: Path) -> None:
     build = (sys.executable, "-m", "build", "--wheel", "--outdir", tmp_path, ROOT)
-    compiler = ("CC=tcc", "LDSHARED=tcc -shared") if shutil.which("tcc") else ()  # it takes seconds where GCC takes minutes
     run(
         "env",
         "HATCH_BUILD_HOOK_ENABLE_CUSTOM=1",
         "MYPYC_OPT_LEVEL=0",
         "PIP_COMPILE=0",
-        *compiler,
         *build,
         cwd=tmp_path,
         deadline_s=3 * BUILD_S,
