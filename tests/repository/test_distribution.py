@@ -282,4 +282,5 @@ def test_compiled_cores_behave_like_plain_ones_and_accept_a_python_policy(tmp_pa
     assert run("env", "PYTHONHASHSEED=0", python, outcomes, cwd=tmp_path, deadline_s=HANG_TIMEOUT_S) == plain
     shutil.unpack_archive(wheel, tmp_path / "compiled", "zip")
     again = (sys.executable, "-m", "pytest", "-q", "-m", "not slow", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'again'}")
+    again += ("-W", "ignore:the (type, exc, tb) signature of throw:DeprecationWarning")  # mypyc's own code calls it so
     run("env", f"PYTHONPATH={tmp_path / 'compiled'}", *again, "-k", "not ten_thousand", *SERVED_COMPILED, cwd=ROOT, deadline_s=BUILD_S)
