@@ -22,7 +22,7 @@ x-off: &off
 
 services:
   worker-1:
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-worker:${ROOST_TAG:-0.6.0}-cuda
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-worker:${ROOST_TAG:-0.7.0}-cuda
     build:
       tags: !override ["roost-worker:${ROOST_TAG:-local}-cuda"]
       args: {EXTRAS: "cli,llamacpp", GPU: cuda}
@@ -66,7 +66,7 @@ services:
   sidecar-3: *off
   pod-2: &no-pod # of the gossip cluster; podman-compose cannot `!reset` a service that the others lack
     <<: *off
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gossip:${ROOST_TAG:-0.6.0}
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gossip:${ROOST_TAG:-0.7.0}
     pull_policy: never
     deploy: {replicas: 0}
   pod-3: *no-pod

@@ -52,7 +52,7 @@ x-worker-environment: &worker-environment
 
 x-worker: &worker
   <<: *roost
-  image: &worker-image ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-worker:${ROOST_TAG:-0.6.0}
+  image: &worker-image ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-worker:${ROOST_TAG:-0.7.0}
   extends: *member
   env_file:
     - deploy/docker/settings/worker.env
@@ -69,7 +69,7 @@ x-worker: &worker
 
 x-sidecar: &sidecar
   <<: *roost
-  image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gossip:${ROOST_TAG:-0.6.0}
+  image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gossip:${ROOST_TAG:-0.7.0}
   env_file: [deploy/docker/settings/gossip.env, *traces-proxy]
   volumes: [*folder]
 
@@ -89,7 +89,7 @@ services:
 
   coordinator:
     <<: *roost
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-coordinator:${ROOST_TAG:-0.6.0}
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-coordinator:${ROOST_TAG:-0.7.0}
     extends: *member
     env_file: [deploy/docker/settings/coordinator.env, *traces-proxy]
     build:
@@ -200,7 +200,7 @@ services:
 
   gateway:
     <<: *roost
-    image: &gateway-image ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gateway:${ROOST_TAG:-0.6.0}
+    image: &gateway-image ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gateway:${ROOST_TAG:-0.7.0}
     extends: *member
     env_file: [deploy/docker/settings/gateway.env, *traces-proxy]
     build:
@@ -366,7 +366,7 @@ services:
   load: # conversations and model swaps, for the dashboards: docker compose run --rm load
     <<: *roost
     profiles: [load]
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-client:${ROOST_TAG:-0.6.0}
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-client:${ROOST_TAG:-0.7.0}
     build:
       context: .
       tags: ["roost-client:${ROOST_TAG:-local}"]

@@ -13,7 +13,7 @@ x-catalogue: &catalogue
 
 services:
   worker-1:
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-worker:${ROOST_TAG:-0.6.0}-vllm
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-worker:${ROOST_TAG:-0.7.0}-vllm
     build: !override
       context: .
       dockerfile: deploy/docker/vllm.Dockerfile

@@ -433,14 +433,14 @@ def test_every_subcommand_has_help(subcommand: str) -> None:
 
 def test_the_command_shows_its_version_and_its_exit_codes() -> None:
     runner = CliRunner()
-    assert runner.invoke(build_app(), ["--version"]).output == "roost 0.6.0\n"
+    assert runner.invoke(build_app(), ["--version"]).output == "roost 0.7.0\n"
     assert re.search(r" 3 \D*reach", " ".join(runner.invoke(build_app(), ["--help"]).output.split()))
 
 
 def test_the_version_is_printed_before_any_large_import() -> None:
     program = "import sys; sys.argv[1:] = ['--version']; from roost.cli.command import main; main(); print(*sys.modules)"
     version, modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.splitlines()
-    assert version == "roost 0.6.0"
+    assert version == "roost 0.7.0"
     assert not {"importlib.metadata", "typer", "grpc", "roost.client"} & set(modules.split())
 
 

@@ -14,7 +14,7 @@ x-hardened: &hardened
 
 x-pod: &pod
   <<: *hardened
-  image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gossip:${ROOST_TAG:-0.6.0}
+  image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gossip:${ROOST_TAG:-0.7.0}
   extends: {file: deploy/docker/choices/roles.yml, service: member}
   entrypoint: [sleep, infinity]
   init: true

@@ -17,7 +17,7 @@ x-service: &service
 services:
   enrolment:
     <<: *service
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-coordinator:${ROOST_TAG:-0.6.0}
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-coordinator:${ROOST_TAG:-0.7.0}
     entrypoint: [python, -m, roost.cli.enrolment.compose_server]
     environment:
       ROOST_ADVERTISE_HOST: ${ROOST_ADVERTISE_HOST:?set it in .env to the address at which other machines reach this one}
@@ -31,7 +31,7 @@ services:
 
   renewal: # renews this machine's 90-day certificates once they are 30 days old
     <<: *service
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-client:${ROOST_TAG:-0.6.0}
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-client:${ROOST_TAG:-0.7.0}
     entrypoint: [sh, -c]
     command: ['while sleep 600; do find /issued/coordinator/own.pem -mtime +29 -exec sh /scripts/certificates.sh ";"; done']
     environment: [ROOST_ADVERTISE_HOST]

@@ -5,7 +5,7 @@ x-off: &off
 
 services:
   join: # gets the certificate, so that the worker and its model servers never see the token
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-join:${ROOST_TAG:-0.6.0}
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-join:${ROOST_TAG:-0.7.0}
     build:
       context: .
       args: {SERVICE: client, EXTRAS: worker, HTTP_PROXY, HTTPS_PROXY, ALL_PROXY, NO_PROXY, http_proxy, https_proxy, all_proxy, no_proxy}
@@ -55,7 +55,7 @@ services:
       check-settings: {condition: service_completed_successfully}
 
   open-clone: &in-join-image
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-join:${ROOST_TAG:-0.6.0}
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-join:${ROOST_TAG:-0.7.0}
 
   check-settings: *in-join-image
 

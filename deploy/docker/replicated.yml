@@ -38,7 +38,7 @@ x-etcd-environment: &etcd-environment
 
 x-coordinator: &coordinator
   <<: *hardened
-  image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-coordinator:${ROOST_TAG:-0.6.0}
+  image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-coordinator:${ROOST_TAG:-0.7.0}
   extends: &member {file: deploy/docker/choices/roles.yml, service: member}
   env_file:
     - deploy/docker/settings/coordinator.env
@@ -116,7 +116,7 @@ services:
   # Two gateways share the ports of this container's network namespace, so clients keep their address when either fails.
   gateway-pod:
     <<: *hardened
-    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gateway:${ROOST_TAG:-0.6.0}
+    image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gateway:${ROOST_TAG:-0.7.0}
     extends: *member
     entrypoint: [sleep, infinity]
     init: true

@@ -28,7 +28,7 @@ x-wait: &when-certified
   certificates: {condition: service_completed_successfully}
 
 x-command: &command
-  image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-client:${ROOST_TAG:-0.6.0}
+  image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-client:${ROOST_TAG:-0.7.0}
   extends: {file: deploy/docker/choices/roles.yml, service: client}
   read_only: true
   cap_drop: [ALL]

@@ -34,7 +34,7 @@ def test_two_services_in_one_process_do_not_share_a_registry() -> None:
     for name in ("coordinator", "worker"):
         registry = CollectorRegistry()
         ServiceMetrics(name, registry)
-        assert registry.get_sample_value("roost_build_info", {"service": name, "version": "0.6.0"}) == 1
+        assert registry.get_sample_value("roost_build_info", {"service": name, "version": "0.7.0"}) == 1
 
 
 async def test_the_lag_of_the_event_loop_is_sampled(registry: CollectorRegistry) -> None:
