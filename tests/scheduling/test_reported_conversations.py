@@ -142,6 +142,13 @@ def test_a_turn_that_a_worker_gave_back_copies_the_unreported_turn_before_it():
     assert cluster.route(text(1, 9500), excluded=frozenset({home})).cache_peer == home
 
 
+def test_a_caller_without_a_tenant_is_routed_to_its_own_conversation():
+    cluster = Cluster()
+    cluster.place("w1", text(1, 9000), tenant="#ada")
+    cluster.place("w2", text(1, 5000), tenant="#eve")
+    assert [cluster.route(text(1, 9000), owner=owner).worker_id for owner in ("#ada", "#eve")] == ["w1", "w2"]
+
+
 def test_another_tenants_conversation_is_not_used():
     cluster = Cluster()
     cluster.place("w1", text(1, 9000), tenant="a")

@@ -61,7 +61,7 @@ async def test_a_forwarded_response_is_unchanged_and_only_its_tenant_can_refer_t
     assert json.loads(backend.sent[0][1]) == {"model": "m", "input": "x", "vendor_field": 2}
     await backend.create(previous_response_id="resp_1", input=[{"id": "msg_1"}])
     assert json.loads(backend.sent[1][1]) == {"model": "m", "input": [{"role": "user", "content": "x"}, MESSAGE, MESSAGE]}
-    monkeypatch.setattr(responses, "tenant_of_caller", lambda: "other")
+    monkeypatch.setattr(responses, "owner_of_caller", lambda: "other")
     with pytest.raises(ApiError) as raised:
         await backend.create(previous_response_id="resp_1")
     assert raised.value.code == "previous_response_not_found"
@@ -148,6 +148,14 @@ def test_a_tenant_evicts_only_its_own_oldest_responses_and_all_expire(limits):
     assert store.find("quiet", BODY, ["q"])
     now = limits.max_age_s
     assert not store.find("quiet", BODY, ["q"])
+
+
+def test_many_owners_stay_within_the_total_and_the_largest_gives_way():
+    store = ResponseStore(ResponseStoreLimits(max_total_bytes=45_000), lambda: 0.0)
+    owners = dict(zip("qabcd", ("quiet", "busy", "busy", "busy", "late"), strict=True))
+    for name, owner in owners.items():
+        store.put(owner, name, StoredResponse(name.encode() * 10_000, b"", {}))
+    assert [name for name, owner in owners.items() if store.find(owner, BODY, [name])] == list("qbcd")
 
 
 def test_the_turns_of_a_long_conversation_share_their_memory():

@@ -19,7 +19,6 @@ from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import HandedOver, InvalidField, NotServedHere
 from roost.cluster.prefix import hash_prompt
-from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events
 from roost.worker.core.cache.residency import Residency
@@ -59,10 +58,10 @@ def prompt_fields(path, text):
     return {"messages": [{"role": "user", "content": text}]} if path == CHAT else {"prompt": text}
 
 
-async def post(running, path, tenant=None, **fields):
+async def post(running, path, owner="", **fields):
     """Return a response's events, or the whole response as the only one, and what the worker has counted."""
     http = HttpRequest(path, json.dumps(fields).encode(), is_stream=bool(fields.get("stream")))
-    events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http, tenant=tenant))]
+    events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http, owner=owner))]
     chunks = [event for event in events if isinstance(event, HttpChunk)]
     body = b"".join(chunk.body for chunk in chunks)
     assert [chunk.status for chunk in chunks if chunk.status] == [200], body
@@ -380,7 +379,7 @@ async def test_no_request_fails_or_is_cut_however_the_cache_is_filled(tmp_path, 
     async def caller(requests, cancelled_share):
         for _ in range(requests):
             path, fields, expected = random_request(rng, chats, most_choices)
-            request = asyncio.create_task(post(running, path, rng.choice([None, Tenant("a")]), **fields))
+            request = asyncio.create_task(post(running, path, rng.choice(["", "a"]), **fields))
             if rng.random() < cancelled_share:
                 await asyncio.wait({request}, timeout=rng.random() / 10)
                 request.cancel()

@@ -12,7 +12,6 @@ from server_worker import worker_with
 from tiny_gguf import TINY_KINDS
 
 from roost.cluster.chat import Chat, ChatMessage
-from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.conversations import store
@@ -52,7 +51,7 @@ async def ask(running, messages, tenant="", **fields):
     """Return the text of a greedy answer, and its usage."""
     body = json.dumps({"messages": messages, "max_tokens": 4, "temperature": 0, **fields}).encode()
     http = HttpRequest("/v1/chat/completions", body, is_stream="stream" in fields)
-    events = [each async for each in running.runtime.generate(GenerationRequest(model="m", http=http, tenant=Tenant(tenant or "t")))]
+    events = [each async for each in running.runtime.generate(GenerationRequest(model="m", http=http, owner=tenant or "t"))]
     reply = b"".join(each.body for each in events if isinstance(each, HttpChunk))
     if "stream" in fields:
         timings = [data for _, data in split_events(reply) if data is not None][-1]["timings"]

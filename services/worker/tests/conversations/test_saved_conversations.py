@@ -29,7 +29,6 @@ from tiny_encoders import write_tiny_projector
 from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
 from roost.cluster.prefix import hash_text
-from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.conversations import files, returns, store, transfer
 from roost.worker.conversations.saved import SavedConversation
@@ -70,14 +69,14 @@ async def serving(folder, keys="", parallel=1, kind="dense", **settings):
 class Talk:
     """A conversation of about 600 tokens."""
 
-    def __init__(self, seed=0, tenant=None):
+    def __init__(self, seed=0, tenant=""):
         rng = random.Random(seed)
         self.messages = [{"role": "user", "content": " ".join(rng.choice("bcdfg") + rng.choice("aeiou") for _ in range(300))}]
-        self.tenant = tenant and Tenant(tenant)
+        self.tenant = tenant
 
     async def ask(self, running, cache_peer="", *, is_background=False, **fields):
         body = json.dumps({"messages": self.messages, "max_tokens": 4, "temperature": 0, **fields}).encode()
-        request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body), tenant=self.tenant, cache_peer=cache_peer)
+        request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body), owner=self.tenant, cache_peer=cache_peer)
         request = replace(request, is_background=is_background, hashes=hash_text(str(each["content"]) for each in self.messages))
         return json.loads(b"".join([event.body async for event in running.runtime.generate(request) if isinstance(event, HttpChunk)]))
 

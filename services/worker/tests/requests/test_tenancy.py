@@ -7,7 +7,8 @@ import pytest
 
 from roost.cluster.errors import InvalidField
 from roost.placement.queueing.fairness import Tenant
-from roost.service.auth.callers import Caller, caller
+from roost.service.auth.callers import Caller, caller, certified_caller
+from roost.service.auth.ownership import owner_of
 from roost.service.auth.roles import Role
 from roost.service.auth.tenants import Tenants
 from roost.v1 import worker_pb2
@@ -85,3 +86,40 @@ def test_a_stated_value_out_of_range_is_rejected_by_name(field, value):
     with pytest.raises(InvalidField) as raised:
         decoded(GATEWAY, **{"tenant": "shop", "tenant_weight": 1.0, field: value})
     assert raised.value.field == field
+
+
+def owner(identity, peer=REMOTE, **fields):
+    def call():
+        caller.set(identity)
+        return TenantResolver(None, is_insecure=False).owner(worker_pb2.GenerateRequest(**fields), lambda: peer)
+
+    return contextvars.copy_context().run(call)
+
+
+CALLERS = [
+    None,
+    SHOP,
+    Caller(Role.CLIENT, "shop", credential="a token's hash"),
+    Caller(Role.CLIENT, "shop", credential="another token's hash"),
+    Caller(Role.CLIENT, "shop"),
+    Caller(Role.CLIENT, "nora"),
+    Caller(Role.OPERATOR, "nora"),
+    certified_caller((b"a.example",), "roost"),
+    certified_caller((b"b.example",), "roost"),
+]
+
+
+def test_each_credential_has_its_own_caches_and_the_same_through_a_gateway():
+    direct = [owner(each) for each in CALLERS]
+    assert len(set(direct)) == len(CALLERS)
+    assert [owner(GATEWAY, owner=owner_of(each)) for each in CALLERS] == direct
+    assert owner(Caller(Role.CLIENT, "colleague", tenant="shop", credential="c")) == owner(SHOP) == owner(GATEWAY, tenant="shop")
+
+
+@pytest.mark.parametrize("field", ["owner", "tenant"])
+@pytest.mark.parametrize("identity", [None, Caller(Role.CLIENT, "eve"), Caller(Role.CLIENT, "eve", tenant="other")])
+def test_what_an_untrusted_caller_states_divides_its_caches_and_reaches_no_others(identity, field):
+    others = {owner(each) for each in CALLERS[1:]}
+    reached = {owner(identity, **{field: each}) for each in others}
+    assert len(reached) == len(others)
+    assert reached.isdisjoint({*others, ""})

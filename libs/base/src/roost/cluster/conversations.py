@@ -27,6 +27,7 @@ MAX_REPORTED: Final = 1024  # conversations of one worker; the most recently use
 MAX_GOSSIPED: Final = 256  # of those, that other sidecars learn of
 MIN_PROMPT_BYTES: Final = MIN_SAVED_TOKENS * TOKEN_BYTES  # a shorter prefill is not worth a report
 MAX_TOKENS: Final = 2**32 - 1
+UNVERIFIED: Final = "#unverified "  # starts an owner that a caller whom the worker does not trust has stated
 # A mark that more conversations have is a shared prefix, for which any of a cache's will do.
 MAX_PER_CACHE: Final = 4  # of one worker, model and tenant
 MAX_PER_MARK: Final = 64
@@ -97,9 +98,9 @@ def _marked_blocks(prompt_bytes: int) -> tuple[int, ...]:
     return tuple(map(block_ends(prompt_bytes).index, mark_ends(prompt_bytes)))
 
 
-def hash_tenant(name: str) -> int:
-    """Return a 32-bit hash of a tenant's name, or 0 for no tenant."""
-    return zlib.crc32(name.encode())
+def hash_tenant(owner: str) -> int:
+    """Return a 32-bit hash of a cache's owner, which is a tenant or a single caller, or 0 for none. It only steers routing."""
+    return zlib.crc32(owner.removeprefix(UNVERIFIED).encode())
 
 
 def mark_of(block: int) -> int:
@@ -107,16 +108,16 @@ def mark_of(block: int) -> int:
     return (block ^ block >> 32) & 0xFFFFFFFF
 
 
-def describe(model: str, tenant: str, prompt: PromptHashes, session: int = 0) -> HeldConversation | None:
+def describe(model: str, owner: str, prompt: PromptHashes, session: int = 0) -> HeldConversation | None:
     """Describe the conversation that starts with this prompt. Return None if the prompt is too short to matter."""
     if prompt.length < MIN_PROMPT_BYTES:
         return None
     length = block_ends(prompt.length)[-1]
     blocks = prompt.blocks
     marks = tuple([mark_of(blocks[at]) for at in _marked_blocks(length)])
-    start = f"{model} {tenant} {session} {prompt.blocks[-1]}"
+    start = f"{model} {owner} {session} {prompt.blocks[-1]}"
     digest = hashlib.blake2b(start.encode(), digest_size=8).digest()
-    return HeldConversation(int.from_bytes(digest), model, hash_tenant(tenant), length, marks, length // TOKEN_BYTES, session)
+    return HeldConversation(int.from_bytes(digest), model, hash_tenant(owner), length, marks, length // TOKEN_BYTES, session)
 
 
 def check_conversation(held: HeldConversation) -> HeldConversation:
@@ -227,7 +228,7 @@ def _keys_of_marks(prompt_bytes: int, marks: tuple[int, ...]) -> tuple[int, ...]
 
 
 def _is_visible(held: HeldConversation, model: str, tenant: int | None) -> bool:
-    """A worker that was not told the tenant keeps one cache for all."""
+    """A worker that was not told the owner keeps one cache for all."""
     return held.model == model and (tenant is None or held.tenant in (0, tenant))
 
 

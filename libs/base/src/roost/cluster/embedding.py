@@ -19,7 +19,7 @@ class Embedding:
 
     inputs: tuple[str, ...]
     dimensions: int = 0
-    tenant: str = ""  # set by a worker: whose prefix cache the model's server may use
+    owner: str = ""  # set by a worker: whose prefix cache the model's server may use
 
     @property
     def input_bytes(self) -> int:

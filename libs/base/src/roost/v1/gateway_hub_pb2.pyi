@@ -267,7 +267,7 @@ Global___TenantClaim: _TypeAlias = TenantClaim  # noqa: Y015
 
 @_typing.final
 class PeerQuery(_message.Message):
-    """A call about one tenant's stored responses. Content is named by its blocks' SHA-256 digests, concatenated."""
+    """A call about one owner's stored responses. Content is named by its blocks' SHA-256 digests, concatenated."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -277,7 +277,7 @@ class PeerQuery(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     ADOPT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
-    """The tenant that the calling gateway has authenticated."""
+    """The owner that the calling gateway has authenticated: a tenant, or a single caller."""
     read: _builtins.bytes
     """Returns the `blocks` with these digests."""
     delete: _builtins.str

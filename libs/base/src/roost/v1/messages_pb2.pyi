@@ -435,7 +435,7 @@ class HeldConversation(_message.Message):
     model: _builtins.str
     """Catalogue name of the model or LoRA adapter, 1-128 characters."""
     tenant: _builtins.int
-    """CRC-32 of the tenant's name. 0: no tenant."""
+    """CRC-32 of its owner, as in ScheduleRequest. 0: none."""
     prompt_bytes: _builtins.int
     """prefix_bytes of its last request, from 512 bytes to 64 MiB."""
     tokens: _builtins.int
@@ -499,6 +499,7 @@ class ScheduleRequest(_message.Message):
     CONTINUED_FIELD_NUMBER: _builtins.int
     LAST_WORKER_FIELD_NUMBER: _builtins.int
     INPUT_BYTES_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the scheduler generates one (not allowed on a stream)."""
     model_required: _builtins.str
@@ -537,6 +538,8 @@ class ScheduleRequest(_message.Message):
     """True for background work that gave way after a part of its response was sent. It goes before requests that have not begun."""
     input_bytes: _builtins.int
     """The size in bytes of an input that has no prefix_blocks, such as the texts to embed. 0: not known."""
+    owner: _builtins.str
+    """As in Worker.Generate. The request is matched only with this owner's conversations."""
     @_builtins.property
     def excluded_workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Workers to avoid, typically after a rejection or failure, at most 256."""
@@ -580,12 +583,15 @@ class ScheduleRequest(_message.Message):
         continued: _builtins.bool = ...,
         last_worker: Global___LastWorker | None = ...,
         input_bytes: _builtins.int = ...,
+        owner: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["last_worker", b"last_worker"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_owner", b"_owner", "last_worker", b"last_worker", "owner", b"owner"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "background", b"background", "continued", b"continued", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "input_bytes", b"input_bytes", "last_worker", b"last_worker", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_owner", b"_owner", "allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "background", b"background", "continued", b"continued", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "input_bytes", b"input_bytes", "last_worker", b"last_worker", "max_tokens", b"max_tokens", "model_required", b"model_required", "owner", b"owner", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__owner: _TypeAlias = _typing.Literal["owner"]  # noqa: Y015
+    _WhichOneofArgType__owner: _TypeAlias = _typing.Literal["_owner", b"_owner"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__owner) -> _WhichOneofReturnType__owner | None: ...
 
 Global___ScheduleRequest: _TypeAlias = ScheduleRequest  # noqa: Y015
 

@@ -278,6 +278,7 @@ class GenerateRequest(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
     STARTS_REPLICA_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the worker generates one."""
     model: _builtins.str
@@ -368,6 +369,11 @@ class GenerateRequest(_message.Message):
     """ScheduleResponse.replica. 0, or one that the worker lacks: the replica with the conversation, or else the least busy."""
     starts_replica: _builtins.bool
     """True to start that replica if the worker lacks it, because the decision was ACTION_COLD_START."""
+    owner: _builtins.str
+    """Whose prompt caches the request uses, up to 128 characters: a tenant, or a gateway's name for one of its callers. Empty: those of
+    callers without a credential. From a caller that is no gateway or operator, it only divides that caller's own caches. Absent: `tenant`,
+    or else the RPC's caller.
+    """
     @_builtins.property
     def stop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Stop strings, which are not included in the output: at most 8, of 1-64 characters each."""
@@ -448,17 +454,22 @@ class GenerateRequest(_message.Message):
         session: _builtins.int = ...,
         replica: _builtins.int = ...,
         starts_replica: _builtins.bool = ...,
+        owner: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "generated", b"generated", "logprobs", b"logprobs", "seed", b"seed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_owner", b"_owner", "_seed", b"_seed", "generated", b"generated", "logprobs", b"logprobs", "owner", b"owner", "seed", b"seed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "asked_priority", b"asked_priority", "attempt", b"attempt", "background", b"background", "cache_peer", b"cache_peer", "caller", b"caller", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "inherited_sampling", b"inherited_sampling", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "replica", b"replica", "reports_start", b"reports_start", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "session", b"session", "spare_copies", b"spare_copies", "starts_replica", b"starts_replica", "stop", b"stop", "temperature", b"temperature", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_owner", b"_owner", "_seed", b"_seed", "asked_priority", b"asked_priority", "attempt", b"attempt", "background", b"background", "cache_peer", b"cache_peer", "caller", b"caller", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "inherited_sampling", b"inherited_sampling", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "owner", b"owner", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "replica", b"replica", "reports_start", b"reports_start", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "session", b"session", "spare_copies", b"spare_copies", "starts_replica", b"starts_replica", "stop", b"stop", "temperature", b"temperature", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__logprobs: _TypeAlias = _typing.Literal["logprobs"]  # noqa: Y015
     _WhichOneofArgType__logprobs: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs"]  # noqa: Y015
+    _WhichOneofReturnType__owner: _TypeAlias = _typing.Literal["owner"]  # noqa: Y015
+    _WhichOneofArgType__owner: _TypeAlias = _typing.Literal["_owner", b"_owner"]  # noqa: Y015
     _WhichOneofReturnType__seed: _TypeAlias = _typing.Literal["seed"]  # noqa: Y015
     _WhichOneofArgType__seed: _TypeAlias = _typing.Literal["_seed", b"_seed"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__logprobs) -> _WhichOneofReturnType__logprobs | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__owner) -> _WhichOneofReturnType__owner | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__seed) -> _WhichOneofReturnType__seed | None: ...
 
@@ -1562,7 +1573,7 @@ class Conversation(_message.Message):
     fingerprint: _builtins.str
     """The engine, weights and LoRA adapter that computed it."""
     tenant: _builtins.str
-    """The tenant. Empty: none."""
+    """Its owner, as in GenerateRequest. Empty: none."""
     text: _builtins.bytes
     """The prompt of its last request, at most 2 MiB."""
     prompt_tokens: _builtins.int

@@ -132,12 +132,12 @@ def test_tokens_are_read_again_when_their_file_changes(tmp_path: Path) -> None:
     file.write_text(f"# people\n{line_for(one, Role.OPERATOR, 'ada')}  # until spring\n")
     now = 0.0
     tokens = KnownTokens(file, clock=lambda: now)
-    assert tokens.caller(f"Bearer {one}") == Caller(Role.OPERATOR, "ada")
+    assert tokens.caller(f"Bearer {one}")[:2] == (Role.OPERATOR, "ada")
     assert tokens.caller(f"bearer {two}") is None
     file.write_text(line_for(two, Role.CLIENT, "shop"))
     now += RELOAD_INTERVAL_S
     assert tokens.caller(f"Bearer {one}") is None
-    assert tokens.caller(f"bearer {two}") == Caller(Role.CLIENT, "shop")
+    assert tokens.caller(f"bearer {two}")[:2] == (Role.CLIENT, "shop")
 
 
 class HeaderPlugin(grpc.AuthMetadataPluginCallback):
@@ -158,7 +158,7 @@ def test_tokens_are_read_as_editors_write_them(tmp_path: Path, encoding: str) ->
     own.chmod(0o600)
     BearerToken(own)(grpc.AuthMetadataContext(), client_tls := HeaderPlugin())
     assert client_tls.headers == (("authorization", f"Bearer {token}"),)
-    assert KnownTokens(known).caller(f"Bearer {token}") == Caller(Role.OPERATOR, "ada")
+    assert KnownTokens(known).caller(f"Bearer {token}")[:2] == (Role.OPERATOR, "ada")
 
 
 @pytest.mark.parametrize(

@@ -260,7 +260,8 @@ class RoostClient:
 
         tenant, asked_priority = options.get("tenant", ""), options.get("asked_priority", 0)
         session = 0 if forward is None else hash_session(forward.session)
-        turn = describe(model, tenant, prefix)
+        owner = options.get("owner")
+        turn = describe(model, tenant if owner is None else owner, prefix)
         last = None
         if turn is not None:
             request.prefix_blocks.extend(prefix.blocks)
@@ -515,6 +516,7 @@ def _schedule_request(
         is_background=request.background,
         is_continued=request.background and effect.has_output,
         last_worker=last_worker,
+        owner=request.owner if request.HasField("owner") else None,
     )
     wire = request_to_wire(schedule_request)
     wire.traceparent = request.traceparent

@@ -31,6 +31,7 @@ class GenerateOptions(TypedDict, total=False):
     - `resume`: how another worker continues the output if the worker dies after the first token; default FAST.
     - `silence_s`: how long a worker may be silent before it counts as lost; default 3, minimum 1.5.
     - `tenant`: the tenant to act for; only gateways and administrators may set it.
+    - `owner`: whose prompt caches to use; default: the tenant's or the caller's. Only gateways and operators can name another's.
     - `tenant_weight`: that tenant's fair share of a worker, relative to other tenants; workers ignore it from other callers.
     - `asked_priority`: the requested priority, if the tenant's limit lowered it to `priority`.
     - `caller`: who the request is sent for, such as an API key's name; see `RoostClient.expire_model`.
@@ -62,6 +63,7 @@ class GenerateOptions(TypedDict, total=False):
     silence_s: float
     tenant: str
     tenant_weight: float
+    owner: str
     asked_priority: int
     caller: str
     traceparent: str
@@ -74,9 +76,9 @@ class GenerateOptions(TypedDict, total=False):
 # The options that are fields of GenerateRequest as they are.
 _WIRE_OPTIONS: Final = frozenset(
     {
-        "asked_priority", "background", "caller", "frequency_penalty", "inherited_sampling", "logprobs", "max_tokens", "presence_penalty",
-        "priority", "repeat_penalty", "reports_start", "seed", "stop", "temperature", "tenant", "tenant_weight", "top_k", "top_p",
-        "traceparent",
+        "asked_priority", "background", "caller", "frequency_penalty", "inherited_sampling", "logprobs", "max_tokens", "owner",
+        "presence_penalty", "priority", "repeat_penalty", "reports_start", "seed", "stop", "temperature", "tenant", "tenant_weight",
+        "top_k", "top_p", "traceparent",
     }
 )  # fmt: skip
 

@@ -58,6 +58,7 @@ class PlacementRequest:
     is_continued: bool = False  # background work that has given way after a part of its response
     last_worker: LastWorker | None = None
     input_bytes: TextBytes = NO_TEXT  # of an input that has no `prefix`, such as the texts to embed; 0 if unknown
+    owner: str | None = None  # of the prompt caches that it may use; None if unknown
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
@@ -75,6 +76,13 @@ class PlacementRequest:
     def priority_within_tenant(self) -> int:
         """The priority that the client asked for, before any tenant cap. It orders only requests of the same tenant."""
         return self.requested_priority or self.priority
+
+    @property
+    def cache_owner(self) -> str | None:
+        """The `owner` or, if that is unknown, the tenant."""
+        if self.owner is None and self.tenant is not None:
+            return self.tenant.name
+        return self.owner
 
     def excluding(self, workers: Iterable[str]) -> PlacementRequest:
         """Return a copy that also excludes these workers. 3 times faster than `dataclasses.replace`."""
@@ -100,4 +108,5 @@ class PlacementRequest:
             self.is_continued,
             self.last_worker,
             self.input_bytes,
+            self.owner,
         )

@@ -15,6 +15,7 @@ from roost.scheduler.shell import DeciderShell
 from roost.scheduler.sidecars import Sidecars
 from roost.scheduler.state_codec import SchedulerState, find_records
 from roost.scheduler.stream import ScheduleSession, StreamedRequest, StreamedResponse
+from roost.service.auth.ownership import verified_owner
 from roost.service.rpc.streams import Continuation, StopSignal, Write, stream_tasks
 
 Check = Callable[[], object]
@@ -64,6 +65,9 @@ class SchedulerApi:
     def _check_and_admit(self, request: PlacementRequest) -> PlacementRequest:
         if self._check is not None:
             self._check()
+        owner = verified_owner(request.owner)
+        if owner != request.owner:
+            request = replace(request, owner=owner)
         if self._admit is not None:
             return self._admit(request)
         return request if request.tenant is None else replace(request, tenant=None, requested_priority=0)

@@ -107,9 +107,11 @@ def _quota(tokens: object, field: str) -> int:
 def _stored_key(name: str, settings_json: str, details_json: str) -> tuple[str, ApiKey]:
     """Return a stored key's hash and settings. Raises InvalidField."""
     key, details = read_key(name, parse_settings(settings_json)), parse_settings(details_json)
+    digest = str(details.get("sha256"))
+    identity = key.caller._replace(credential=digest)
     if isinstance(created_at := details.get("created_at"), float):
-        key = key._replace(caller=key.caller._replace(created_at=created_at))
-    return str(details.get("sha256")), key
+        identity = identity._replace(created_at=created_at)
+    return digest, key._replace(caller=identity)
 
 
 class KeyRing:

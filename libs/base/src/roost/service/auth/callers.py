@@ -33,6 +33,7 @@ class Caller(NamedTuple):
     is_key: bool = False
     created_at: float = 0.0  # of the key, in Unix time; 0.0 if unknown
     is_background: bool = False  # all of the key's requests are background work
+    credential: str = ""  # tells it from another caller of the same name: its key's or token's hash, or a role-less certificate's names
 
     def __str__(self) -> str:
         return f"{self.role.value} {self.name or 'without a name'}"
@@ -70,6 +71,14 @@ def caller_from_certificate(names: tuple[bytes, ...], trust_domain: str) -> Call
             with contextlib.suppress(ValueError):  # ignore unknown roles, e.g. from a newer version
                 return Caller(Role(found["role"]), unquote(found["name"]))
     return None
+
+
+def certified_caller(names: tuple[bytes, ...], trust_domain: str) -> Caller:
+    """Return the caller with a verified certificate. One without a role in this domain is a client without a name."""
+    found = caller_from_certificate(names, trust_domain)
+    if found is not None:
+        return found
+    return Caller(Role.CLIENT, credential=b" ".join(sorted(names)).decode("utf-8", "replace"))
 
 
 @lru_cache(maxsize=4096)

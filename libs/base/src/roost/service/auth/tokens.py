@@ -142,7 +142,7 @@ def _caller(fields: list[str], where: str) -> Caller:
     if len(fields) not in _FIELDS or len(fields[2]) != hashlib.sha256().digest_size * 2:
         raise CannotStart(f"{where}: must be ROLE NAME SHA256 [TENANT], as `roost token` prints it")
     try:
-        return Caller(Role(fields[0]), fields[1], tenant="".join(fields[3:]))
+        return Caller(Role(fields[0]), fields[1], tenant="".join(fields[3:]), credential=fields[2].lower())
     except ValueError as error:
         raise CannotStart(f"{where}: {fields[0]!r} is not one of {', '.join(role.value for role in Role)}") from error
 

@@ -14,7 +14,7 @@ from roost.placement.decision import Action, Decision, Move
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import MAX_EXCLUDED, NO_WORKERS, LastWorker, PlacementRequest
 from roost.service.codec.lengths import check_length
-from roost.v1 import messages_pb2, scheduler_pb2
+from roost.v1 import messages_pb2, scheduler_pb2, worker_pb2
 
 ACTIONS: Final[Mapping[Action, scheduler_pb2.Action.ValueType]] = {
     Action.SERVE: scheduler_pb2.ACTION_SERVE,
@@ -22,6 +22,7 @@ ACTIONS: Final[Mapping[Action, scheduler_pb2.Action.ValueType]] = {
     Action.MIGRATE: scheduler_pb2.ACTION_MIGRATE,
 }
 MAX_LAST_ADDRESS: Final = 512
+MAX_OWNER: Final = 128  # characters
 ACTION_OF: Final = {number: action for action, number in ACTIONS.items()}
 
 
@@ -48,6 +49,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         session=wire.session,
         last_worker=_last_worker_from_wire(wire) if has_conversation else None,
         input_bytes=TextBytes(wire.input_bytes),
+        owner=stated_owner(wire),
     )
     if wire.background:
         request = replace(request, is_background=True, is_continued=wire.continued)
@@ -58,6 +60,16 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         return request
     tenant = Tenant(check_worker_name(wire.tenant, "tenant"))
     return replace(request, tenant=tenant, requested_priority=check_priority(wire.asked_priority, "asked_priority"))
+
+
+def stated_owner(wire: scheduler_pb2.ScheduleRequest | worker_pb2.GenerateRequest) -> str | None:
+    """Return the owner that a request names, or None. It is not verified yet. Raises InvalidField."""
+    if not wire.HasField("owner"):
+        return wire.tenant or None
+    owner = wire.owner
+    if len(owner) > MAX_OWNER:
+        raise InvalidField("owner", f"has {len(owner)} characters; at most {MAX_OWNER} are allowed")
+    return owner
 
 
 def _last_worker_from_wire(wire: scheduler_pb2.ScheduleRequest) -> LastWorker | None:
@@ -87,6 +99,7 @@ def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
         input_bytes=request.input_bytes,
         session=request.session,
         tenant="" if request.tenant is None else request.tenant.name,
+        owner=request.owner,
         asked_priority=request.requested_priority,
         failed_models=request.failed_models or None,
         background=request.is_background,

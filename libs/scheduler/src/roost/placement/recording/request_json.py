@@ -33,7 +33,10 @@ def request_to_json(request: PlacementRequest) -> Fields:
         "group": request.group,
         "tenant": None if tenant is None else (tenant.name, tenant.weight, tenant.max_queued),
     }
-    return {"id": request.request_id, "model": request.model, **{key: value for key, value in optional.items() if value}}
+    fields: Fields = {"id": request.request_id, "model": request.model, **{key: value for key, value in optional.items() if value}}
+    if request.owner is not None:
+        fields["owner"] = request.owner
+    return fields
 
 
 def request_from_json(value: Json) -> PlacementRequest:
@@ -60,6 +63,7 @@ def request_from_json(value: Json) -> PlacementRequest:
         failed_models=tuple(fields.get("failed_models", ())),
         group=GroupChoice(group[0], group[1], group[2], tuple(group[3])) if (group := fields.get("group")) else None,
         tenant=None if fields.get("tenant") is None else _tenant(fields["tenant"]),
+        owner=fields.get("owner"),
     )
 
 

@@ -85,7 +85,7 @@ class PrefixMatch:
 
 
 class PrefixIndex:
-    """Maps block hashes and sessions to workers, in LRU tables. Each model, LoRA adapter and tenant has its own keys."""
+    """Maps block hashes and sessions to workers, in LRU tables. Each model, LoRA adapter and owner has its own keys."""
 
     def __init__(self) -> None:
         self._blocks: OrderedDict[Key, _Block] = OrderedDict()
@@ -210,4 +210,5 @@ def _ends_of(request: PlacementRequest) -> tuple[TextBytes, ...]:
 
 def _scope(request: PlacementRequest) -> str:
     model = request.adapter or request.model
-    return model if request.tenant is None else f"{model} {request.tenant.name}"
+    owner = request.cache_owner
+    return model if owner is None else f"{model} {owner}"

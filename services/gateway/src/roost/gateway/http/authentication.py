@@ -9,9 +9,9 @@ from starlette.types import Scope
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.gateway.http.request_ids import header
 from roost.gateway.http.server import CERTIFICATE_NAMES
-from roost.service.auth.callers import Caller, caller_from_certificate, parse_bearer_token
+from roost.service.auth.callers import Caller, certified_caller, parse_bearer_token
 from roost.service.auth.guard import AccessConfig
-from roost.service.auth.roles import Role, roles_for
+from roost.service.auth.roles import roles_for
 from roost.service.auth.tokens import PREFIX
 
 EQUIVALENT_RPC: Final = "/roost.v1.Inference/Chat"  # the roles that may call it may use the whole HTTP API
@@ -42,7 +42,7 @@ class HttpAuthenticator:
         names: tuple[bytes, ...] | None = scope.get(CERTIFICATE_NAMES)
         if names is None:
             raise NotIdentified
-        return _authorized(caller_from_certificate(names, self._access.trust_domain) or Caller(Role.CLIENT)), ""
+        return _authorized(certified_caller(names, self._access.trust_domain)), ""
 
     def check_token(self, authorization: str) -> None:
         """Raise NotIdentified if the token has been revoked, NotAllowed if its role may no longer run requests."""

@@ -2,7 +2,8 @@
 
 Content is cut into blocks that are named by their digests. A conversation only grows, so its turns share all but their last blocks.
 
-Each tenant has its own table and limits, so no tenant can read or evict another's responses. Empty tables are dropped every minute.
+Each owner, a tenant or a single caller, has its own table and limits. When all together take too much, the largest table gives way.
+Empty tables are dropped every minute.
 """
 
 from __future__ import annotations
@@ -27,11 +28,12 @@ Blocks = dict[bytes, bytes]  # by digest
 
 @dataclass(frozen=True, slots=True)
 class ResponseStoreLimits:
-    """Limits on the responses stored for one tenant. At a limit, the least recently used are evicted first."""
+    """Limits on the responses stored for one owner, and for all together. At a limit, the least recently used are evicted first."""
 
     max_responses: int = 10_000
     max_bytes: int = 64 * 1024 * 1024
     max_age_s: float = 3600.0
+    max_total_bytes: int = 512 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +85,8 @@ def _add_blocks(content: bytes, blocks: Blocks) -> bytes:
     return b"".join(digests)
 
 
-class _TenantResponses:
-    """One tenant's responses, an index of their output items, and their blocks with reference counts."""
+class _OwnedResponses:
+    """One owner's responses, an index of their output items, and their blocks with reference counts."""
 
     def __init__(self) -> None:
         self.responses: dict[str, ResponseDigests] = {}
@@ -92,26 +94,26 @@ class _TenantResponses:
         self._by_expiry: list[tuple[float, str]] = []
         self._by_item: dict[str, ResponseDigests] = {}
         self._references: Counter[bytes] = Counter()
-        self._size = 0
+        self.size = 0
 
     def add(self, response: ResponseDigests, blocks: Blocks) -> None:
         self.remove(response.response_id)
         self.responses[response.response_id] = response
         bisect.insort(self._by_expiry, (response.expires_at, response.response_id))
         self._by_item.update(dict.fromkeys(response.items, response))
-        self._size += response.size
+        self.size += response.size
         for digest in cut(response.digests, DIGEST_BYTES):
             self._references[digest] += 1
             if digest not in self.blocks:
                 self.blocks[digest] = blocks[digest]
-                self._size += len(blocks[digest]) + _OVERHEAD_BYTES
+                self.size += len(blocks[digest]) + _OVERHEAD_BYTES
 
     def remove(self, response_id: str) -> bool:
         response = self.responses.pop(response_id, None)
         if response is None:
             return False
         self._by_expiry.remove((response.expires_at, response_id))
-        self._size -= response.size
+        self.size -= response.size
         for item_id in response.items:
             if self._by_item.get(item_id) is response:  # a server may reuse item ids
                 del self._by_item[item_id]
@@ -119,7 +121,7 @@ class _TenantResponses:
             self._references[digest] -= 1
             if not self._references[digest]:
                 del self._references[digest]
-                self._size -= len(self.blocks.pop(digest)) + _OVERHEAD_BYTES
+                self.size -= len(self.blocks.pop(digest)) + _OVERHEAD_BYTES
         return True
 
     def renew(self, part: str, ids: Iterable[str], expires_at: float) -> None:
@@ -137,10 +139,16 @@ class _TenantResponses:
         held = [self.responses[each] for each in ids if each in self.responses]
         return {each.response_id: each.body if part == BODY else each.conversation for each in held}
 
+    def evict_oldest(self) -> int:
+        """Remove the least recently used response, and return the bytes that this frees."""
+        before = self.size
+        self.remove(self._by_expiry[0][1])
+        return before - self.size
+
     def evict(self, limits: ResponseStoreLimits, now: float) -> None:
         while self._by_expiry:
             expires_at, oldest = self._by_expiry[0]
-            if expires_at > now and len(self.responses) <= limits.max_responses and self._size <= limits.max_bytes:
+            if expires_at > now and len(self.responses) <= limits.max_responses and self.size <= limits.max_bytes:
                 return
             self.remove(oldest)
 
@@ -151,63 +159,75 @@ class ResponseStore:
     def __init__(self, limits: ResponseStoreLimits, clock: Callable[[], float]) -> None:
         self.clock = clock
         self._limits = limits
-        self._tenants: dict[str, _TenantResponses] = {}
+        self._owners: dict[str, _OwnedResponses] = {}
         self._swept_at = clock()
+        self._size_bound = 0  # at least the size of all tables, which saves adding them up for each response
 
-    def put(self, tenant: str, response_id: str, response: StoredResponse) -> None:
+    def put(self, owner: str, response_id: str, response: StoredResponse) -> None:
         """Store a new response, as `add` does."""
         blocks: Blocks = {}
         body = _add_blocks(response.body, blocks)
         conversation = _add_blocks(response.conversation, blocks)
         items = {item_id: _add_blocks(item, blocks) for item_id, item in response.output_by_id.items()}
         expires_at = self.clock() + self._limits.max_age_s
-        self.add(tenant, ResponseDigests(response_id, body, conversation, items, expires_at), blocks)
+        self.add(owner, ResponseDigests(response_id, body, conversation, items, expires_at), blocks)
 
-    def add(self, tenant: str, response: ResponseDigests, blocks: Blocks) -> None:
-        """Store a response, given all its blocks. Skip it if it is larger than the tenant's whole storage quota."""
+    def add(self, owner: str, response: ResponseDigests, blocks: Blocks) -> None:
+        """Store a response, given all its blocks. Skip it if it is larger than the owner's whole storage quota."""
         block_bytes = sum(len(block) + _OVERHEAD_BYTES for block in blocks.values())
         if response.size + block_bytes <= self._limits.max_bytes:
-            table = self._table(tenant)
+            table = self._table(owner)
             table.add(response, blocks)
             table.evict(self._limits, self.clock())
+            self._size_bound += response.size + block_bytes
+            if self._size_bound > self._limits.max_total_bytes:
+                self._shrink()
 
-    def find(self, tenant: str, part: str, ids: Iterable[str]) -> dict[str, bytes]:
-        """Return the digests of the BODY, CONVERSATION or ITEM for each of the ids that the tenant has here.
+    def _shrink(self) -> None:
+        """Evict from the largest tables until all fit together."""
+        total = sum(table.size for table in self._owners.values())
+        while total > self._limits.max_total_bytes:
+            largest = max(self._owners.values(), key=lambda table: table.size)
+            total -= largest.evict_oldest()
+        self._size_bound = total
+
+    def find(self, owner: str, part: str, ids: Iterable[str]) -> dict[str, bytes]:
+        """Return the digests of the BODY, CONVERSATION or ITEM for each of the ids that the owner has here.
 
         A response whose CONVERSATION or ITEM is used starts its time anew, since a chat may name it in every turn.
         """
-        table = self._table(tenant)
+        table = self._table(owner)
         found = table.find(part, ids)
         if part != BODY:
             table.renew(part, found, self.clock() + self._limits.max_age_s)
         return found
 
-    def blocks(self, tenant: str, digests: bytes) -> Blocks:
-        """Return those of the blocks that the tenant has here."""
-        held = self._table(tenant).blocks
+    def blocks(self, owner: str, digests: bytes) -> Blocks:
+        """Return those of the blocks that the owner has here."""
+        held = self._table(owner).blocks
         return {digest: held[digest] for digest in cut(digests, DIGEST_BYTES) if digest in held}
 
-    def delete(self, tenant: str, response_id: str) -> bool:
-        """Delete one of the tenant's responses, and return whether it existed."""
-        return self._table(tenant).remove(response_id)
+    def delete(self, owner: str, response_id: str) -> bool:
+        """Delete one of the owner's responses, and return whether it existed."""
+        return self._table(owner).remove(response_id)
 
     def newest_first(self) -> Iterator[tuple[str, ResponseDigests]]:
-        """Yield every response with its tenant, except those that are deleted meanwhile."""
-        held = [(tenant, each) for tenant, table in self._tenants.items() for each in table.responses.values()]
+        """Yield every response with its owner, except those that are deleted meanwhile."""
+        held = [(owner, each) for owner, table in self._owners.items() for each in table.responses.values()]
         held.sort(key=lambda entry: entry[1].expires_at, reverse=True)
-        for tenant, response in held:
-            if response.response_id in self._table(tenant).responses:
-                yield tenant, response
+        for owner, response in held:
+            if response.response_id in self._table(owner).responses:
+                yield owner, response
 
-    def _table(self, tenant: str) -> _TenantResponses:
-        """Return the tenant's stored responses after dropping expired ones. Once a minute, drop all tenants' expired responses."""
+    def _table(self, owner: str) -> _OwnedResponses:
+        """Return the owner's stored responses after dropping expired ones. Once a minute, drop all owners' expired responses."""
         now = self.clock()
         if now >= self._swept_at + _SWEEP_S:
             self._swept_at = now
-            for table in self._tenants.values():
+            for table in self._owners.values():
                 table.evict(self._limits, now)
-            self._tenants = {name: table for name, table in self._tenants.items() if table.responses}
-        if tenant not in self._tenants:
-            self._tenants[tenant] = _TenantResponses()
-        self._tenants[tenant].evict(self._limits, now)
-        return self._tenants[tenant]
+            self._owners = {name: table for name, table in self._owners.items() if table.responses}
+        if owner not in self._owners:
+            self._owners[owner] = _OwnedResponses()
+        self._owners[owner].evict(self._limits, now)
+        return self._owners[owner]

@@ -1,7 +1,7 @@
 """Find a stored response at whichever gateway holds it.
 
 1. Look in this gateway's store.
-2. Send the missing ids, with the caller's tenant, to all other gateways. An id is only ever a key in that tenant's table.
+2. Send the missing ids, with the caller's owner, to all other gateways. An id is only ever a key in that owner's table.
 3. Read from the holder the blocks that this gateway lacks. After an earlier turn here, those are only the conversation's end.
 
 A response has one holder, so a deletion is final. A gateway that stops hands its responses to the others.
@@ -53,29 +53,29 @@ class SharedResponses:
         self._is_handing_over = False
         self._deleted: deque[tuple[str, str]] = deque(maxlen=MAX_RECENT_DELETIONS)
 
-    async def read(self, tenant: str, part: str, ids: Sequence[str], reserve: Reserve) -> dict[str, bytes]:
+    async def read(self, owner: str, part: str, ids: Sequence[str], reserve: Reserve) -> dict[str, bytes]:
         """Return the BODY, CONVERSATION or ITEM for each id. Ids after an unknown one may be left out too."""
         contents: dict[str, bytes] = {}
         unique = list(dict.fromkeys(ids))
         for at in range(0, len(unique), IDS_PER_CALL):
             batch = unique[at : at + IDS_PER_CALL]
-            locations = await self._locate(tenant, part, batch)
+            locations = await self._locate(owner, part, batch)
             try:
-                contents |= await self._contents(tenant, locations, reserve)
+                contents |= await self._contents(owner, locations, reserve)
             except HolderUnreachable:  # the holder may have stopped meanwhile, and passed its responses on
-                locations = await self._locate(tenant, part, batch)
-                contents |= await self._contents(tenant, locations, reserve)
+                locations = await self._locate(owner, part, batch)
+                contents |= await self._contents(owner, locations, reserve)
             if len(locations) < len(batch):
                 break
         return contents
 
-    async def delete(self, tenant: str, response_id: str) -> bool:
-        """Delete one of the tenant's responses, and return whether it existed."""
-        locations = await self._locate(tenant, BODY, [response_id])
+    async def delete(self, owner: str, response_id: str) -> bool:
+        """Delete one of the owner's responses, and return whether it existed."""
+        locations = await self._locate(owner, BODY, [response_id])
         if not locations:
             return False
-        was_here = self._delete_here(tenant, response_id)
-        query = PeerQuery(tenant=tenant, delete=response_id)
+        was_here = self._delete_here(owner, response_id)
+        query = PeerQuery(tenant=owner, delete=response_id)
         # During a hand-over, two gateways hold the response.
         replies = await asyncio.gather(*(self._links.call(peer, query) for peer in self._links.peers))
         is_confirmed = was_here or any(reply is not None and reply.is_done for reply in replies)
@@ -84,9 +84,9 @@ class SharedResponses:
         # It existed, and is gone. A holder whose first reply came late has denied the repeated query.
         return True
 
-    def _delete_here(self, tenant: str, response_id: str) -> bool:
-        self._deleted.append((tenant, response_id))  # a gateway that is stopping may be about to pass it here
-        return self.local.delete(tenant, response_id)
+    def _delete_here(self, owner: str, response_id: str) -> bool:
+        self._deleted.append((owner, response_id))  # a gateway that is stopping may be about to pass it here
+        return self.local.delete(owner, response_id)
 
     async def answer(self, peer: str, query: PeerQuery) -> PeerReply:
         """Answer another gateway's call."""
@@ -122,7 +122,7 @@ class SharedResponses:
 
     async def _offer(self, responses: Iterator[tuple[str, ResponseDigests]], refusing: set[str]) -> bool:
         """Offer each response until a gateway takes it. Return False if the links to the others are lost."""
-        for tenant, response in responses:
+        for owner, response in responses:
             manifest = StoredManifest(id=response.response_id, body=response.body, conversation=response.conversation, items=response.items)
             manifest.expires_in_s = response.expires_at - self.local.clock()
             while manifest.ByteSize() <= MAX_MANIFEST_BYTES:
@@ -132,37 +132,37 @@ class SharedResponses:
                     return True
                 first_block = int.from_bytes(response.conversation[:DIGEST_BYTES])  # a conversation's turns stay together
                 heir = sorted(heirs)[first_block % len(heirs)]
-                reply = await self._links.call(heir, PeerQuery(tenant=tenant, adopt=manifest))
-                is_deleted = not self.local.find(tenant, BODY, [response.response_id])
+                reply = await self._links.call(heir, PeerQuery(tenant=owner, adopt=manifest))
+                is_deleted = not self.local.find(owner, BODY, [response.response_id])
                 if is_deleted or (reply is not None and reply.is_done):
                     break
                 if heir in self._links.peers:  # or it may take the response once it is linked again
                     refusing.add(heir)
         return True
 
-    async def _adopt(self, peer: str, tenant: str, manifest: StoredManifest) -> bool:
-        if self.local.find(tenant, BODY, [manifest.id]):  # a peer never replaces a response
+    async def _adopt(self, peer: str, owner: str, manifest: StoredManifest) -> bool:
+        if self.local.find(owner, BODY, [manifest.id]):  # a peer never replaces a response
             return not self._is_handing_over
         expires_at = self.local.clock() + manifest.expires_in_s
         response = ResponseDigests(manifest.id, manifest.body, manifest.conversation, dict(manifest.items), expires_at)
         with suppress(HolderUnreachable):
-            blocks = await self._blocks(peer, tenant, response.digests)
-            if (tenant, manifest.id) in self._deleted:
+            blocks = await self._blocks(peer, owner, response.digests)
+            if (owner, manifest.id) in self._deleted:
                 return True
             if not self._is_handing_over:
-                self.local.add(tenant, response, blocks)
+                self.local.add(owner, response, blocks)
                 return True
         return False
 
-    async def _locate(self, tenant: str, part: str, ids: Sequence[str]) -> Locations:
+    async def _locate(self, owner: str, part: str, ids: Sequence[str]) -> Locations:
         """Return where the ids are, without those that no gateway has."""
         deadline = asyncio.get_running_loop().time() + self._patience_s
         while True:
-            locations = {each: ("", digests) for each, digests in self.local.find(tenant, part, ids).items()}
+            locations = {each: ("", digests) for each, digests in self.local.find(owner, part, ids).items()}
             missing = [each for each in ids if each not in locations and len(each) <= MAX_ID_LENGTH]
             if not missing:
                 return locations
-            query = PeerQuery(tenant=tenant, find=StoredLookup(part=part, ids=missing))
+            query = PeerQuery(tenant=owner, find=StoredLookup(part=part, ids=missing))
             if (remote := await self._find_at_peers(query)) is not None:
                 return locations | remote
             try:
@@ -194,7 +194,7 @@ class SharedResponses:
                 task.cancel()
         return locations if is_complete else None
 
-    async def _contents(self, tenant: str, locations: Locations, reserve: Reserve) -> dict[str, bytes]:
+    async def _contents(self, owner: str, locations: Locations, reserve: Reserve) -> dict[str, bytes]:
         by_holder: dict[str, list[bytes]] = {}
         for holder, digests in locations.values():
             by_holder.setdefault(holder, []).append(digests)
@@ -202,7 +202,7 @@ class SharedResponses:
             reserve(full_blocks * BLOCK_BYTES)
         blocks: Blocks = {}
         for holder, wanted in by_holder.items():
-            blocks |= await self._blocks(holder, tenant, b"".join(wanted))
+            blocks |= await self._blocks(holder, owner, b"".join(wanted))
         contents = {}
         for each, (_, digests) in locations.items():
             pieces = [blocks[digest] for digest in cut(digests, DIGEST_BYTES)]
@@ -210,13 +210,13 @@ class SharedResponses:
             contents[each] = b"".join(pieces)
         return contents
 
-    async def _blocks(self, holder: str, tenant: str, digests: bytes) -> Blocks:
+    async def _blocks(self, holder: str, owner: str, digests: bytes) -> Blocks:
         """Return all the blocks, and read from `holder` those that this gateway lacks."""
-        blocks = self.local.blocks(tenant, digests)
+        blocks = self.local.blocks(owner, digests)
         missing = set(cut(digests, DIGEST_BYTES)) - blocks.keys()
         for page in cut(b"".join(missing), BLOCKS_PER_CALL * DIGEST_BYTES):
             async with self._transfers:
-                reply = await self._links.call(holder, PeerQuery(tenant=tenant, read=page))
+                reply = await self._links.call(holder, PeerQuery(tenant=owner, read=page))
             if reply is None:
                 break
             blocks |= {digest_of(block): block for block in reply.blocks}

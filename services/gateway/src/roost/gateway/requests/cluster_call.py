@@ -18,6 +18,7 @@ from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.requests.request import WAITING, GatewayEvent, GatewayLimits, ServedRequest
 from roost.service.auth.callers import caller_label
+from roost.service.auth.ownership import owner_of
 from roost.service.auth.tenants import Tenants
 
 
@@ -47,6 +48,7 @@ class ClusterCalls:
         if served.is_background:  # it may have waited for its tenant's rate
             options["timeout_s"] = max(MIN_TIMEOUT_S, (options["timeout_s"] or 0.0) - (self._clock() - served.began_at))
         options["tenant"], options["reports_start"] = served.tenant, reports_start
+        options["owner"] = owner_of(served.caller)
         if isinstance(request.prompt, Forward | Chat):
             options["unfit_models"] = self._models.unfit_models(request.model, request.prompt)
         if self._tenants.is_enabled:

@@ -28,7 +28,7 @@ from roost.gateway.translation.responses_from_chat import ResponseBuilder
 from roost.gateway.translation.responses_to_chat import RESPONSES_NAMES, echoed_fields, needs_rearranging, translate_request
 from roost.relay.json_fields import is_set, split_object, value_of
 from roost.relay.routes import CHAT, RESPONSES
-from roost.service.auth.tenants import tenant_of_caller
+from roost.service.auth.ownership import owner_of_caller
 from roost.service.process.request_memory import RequestMemory
 
 TRANSLATE_FOR_S: Final = 60.0  # after a model's server lacked the route
@@ -58,7 +58,7 @@ class ResponsesApi:
         held = ExitStack()
         has_started = False
         try:
-            turn = await start_turn(call.body, self._store, tenant_of_caller(), self._reserver(call, held))
+            turn = await start_turn(call.body, self._store, owner_of_caller(), self._reserver(call, held))
             idle = IdleResponseEvents(lambda: _new_response(turn))
             async with aclosing(self._run(call, turn)) as reply:
                 async for item in reply:
@@ -80,10 +80,10 @@ class ResponsesApi:
             held.close()
 
     async def retrieve(self, call: HttpCall) -> Reply:
-        """Handle GET /v1/responses/{id}: return a response that any gateway stored for the caller's tenant."""
+        """Handle GET /v1/responses/{id}: return a response that any gateway stored for the caller or its tenant."""
         response_id = call.path.removeprefix(_BY_ID)
         with ExitStack() as held:
-            bodies = await self._store.read(tenant_of_caller(), BODY, [response_id], self._reserver(call, held))
+            bodies = await self._store.read(owner_of_caller(), BODY, [response_id], self._reserver(call, held))
         if not bodies:
             raise _not_found(call)
         yield FullResponse(200, [JSON], [bodies[response_id]])
@@ -91,7 +91,7 @@ class ResponsesApi:
     async def delete(self, call: HttpCall) -> Reply:
         """Delete a stored response."""
         response_id = call.path.removeprefix(_BY_ID)
-        if not await self._store.delete(tenant_of_caller(), response_id):
+        if not await self._store.delete(owner_of_caller(), response_id):
             raise _not_found(call)
         yield FullResponse(200, [JSON], [json.dumps({"id": response_id, "object": "response", "deleted": True}).encode()])
 

@@ -22,7 +22,7 @@ from roost.relay.sse import split_events, write_event
 MAX_EXPANDED_BYTES: Final = 32 * 1024 * 1024  # that references may add to one request
 MAX_JSON_VALUES: Final = 500_000  # a parsed value takes up to 30 times its bytes
 NOT_STORED: Final = "it is unknown, expired, was created with store=false, or was lost with its gateway"
-# A model server would keep this state for all tenants together, and the next request may reach another server.
+# A model server would keep this state for all owners together, and the next request may reach another server.
 _SERVER_STATE: Final = ("background", "conversation", "prompt")
 _FINAL_EVENTS: Final = ("response.completed", "response.incomplete")
 _ITEM_DONE: Final = "response.output_item.done"
@@ -41,7 +41,7 @@ class ResponsesTurn:
     """One turn of a Responses API conversation: the request, with earlier turns inlined, and the methods that store its response."""
 
     store: ResponseStore
-    tenant: str
+    owner: str
     model: str
     body: bytes = field(repr=False)
     items: list[bytes | Raw] = field(repr=False)  # the input; each element is one JSON item, or several separated by commas
@@ -62,7 +62,7 @@ class ResponsesTurn:
         if self.is_stored and (response_id := value_of(response, "id", str)):
             output = [bytes(item) for item in value_of(response, "output", list[Raw]) or ()]
             by_id = self._streamed_by_id | {item_id: item for item in output if (item_id := _head(item).id)}
-            self.store.put(self.tenant, response_id, StoredResponse(body, b",".join([*self.items, *output]), by_id))
+            self.store.put(self.owner, response_id, StoredResponse(body, b",".join([*self.items, *output]), by_id))
         return body
 
     def record_events(self, events: bytes) -> bytes:
@@ -103,7 +103,7 @@ class ResponsesTurn:
         return write_event({**data, "response": {**response, "previous_response_id": self.previous_id}}, str(data.get("type", "")))
 
 
-async def start_turn(body: bytes, store: SharedResponses, tenant: str, reserve: Reserve) -> ResponsesTurn:
+async def start_turn(body: bytes, store: SharedResponses, owner: str, reserve: Reserve) -> ResponsesTurn:
     """Replace `previous_response_id` and item references in a request body with the stored content. Raises InvalidField, ApiError."""
     summary = summarize_json(RESPONSES, body)
     _check_value_count(summary.body)
@@ -116,9 +116,9 @@ async def start_turn(body: bytes, store: SharedResponses, tenant: str, reserve: 
             raise InvalidField(name, f"must be {expected}")
     previous_id = value_of(fields, "previous_response_id", str)
     items = _input_items(fields)
-    added_bytes = await _resolve_references(items, store, tenant, reserve)
+    added_bytes = await _resolve_references(items, store, owner, reserve)
     if previous_id is not None:
-        conversations = await store.read(tenant, CONVERSATION, [previous_id], reserve)
+        conversations = await store.read(owner, CONVERSATION, [previous_id], reserve)
         previous = conversations.get(previous_id)
         if previous is None:
             message = f"response {previous_id[:100]!r} was not found: {NOT_STORED}; send the whole conversation as input"
@@ -132,7 +132,7 @@ async def start_turn(body: bytes, store: SharedResponses, tenant: str, reserve: 
     if added_bytes or previous_id is not None:
         body = join_object({**fields, "input": Raw(b"[%s]" % b",".join(items))})
         _check_value_count(body)
-    return ResponsesTurn(store.local, tenant, summary.model, body, items, previous_id, value_of(fields, "store", bool) is not False)
+    return ResponsesTurn(store.local, owner, summary.model, body, items, previous_id, value_of(fields, "store", bool) is not False)
 
 
 def _check_value_count(body: bytes) -> None:
@@ -157,13 +157,13 @@ def _input_items(fields: Fields) -> list[bytes | Raw]:
     return [*items]
 
 
-async def _resolve_references(items: list[bytes | Raw], store: SharedResponses, tenant: str, reserve: Reserve) -> int:
+async def _resolve_references(items: list[bytes | Raw], store: SharedResponses, owner: str, reserve: Reserve) -> int:
     """Replace each reference in `items` with the stored output item that it names, and return the total size of the inserted items."""
     references: dict[int, str] = {}
     for index, head in enumerate(map(_head, items)):
         if head.type == "item_reference" or (head.id and head.type is None and head.role is None):
             references[index] = head.id or ""
-    stored = await store.read(tenant, ITEM, list(references.values()), reserve)
+    stored = await store.read(owner, ITEM, list(references.values()), reserve)
     for index, item_id in references.items():
         if item_id not in stored:
             raise InvalidField(f"input[{index}].id", f"names an item that was not found: {NOT_STORED}; send the item itself")

@@ -21,7 +21,10 @@ MAX_TEXT_BYTES: Final = 2 * 1024 * 1024  # of each prompt, kept for matching
 
 
 class Owner(NamedTuple):
-    """Whom a KV cache belongs to. It is never used for another. `fingerprint` covers the engine, the weights and the LoRA adapter."""
+    """Whom a KV cache belongs to. It is never used for another. `fingerprint` covers the engine, the weights and the LoRA adapter.
+
+    `tenant` is the request's owner, which may also be a single caller.
+    """
 
     model: str
     fingerprint: str

@@ -75,7 +75,7 @@ def start(model: LoadedModel | WrappedModel, prompt: Input | UpstreamBody, sampl
         return model.generate(prompt, sampling, resume)
     if not isinstance(model, Embedder):
         raise InvalidField("input", NO_EMBEDDINGS)
-    return model.embed(replace(prompt, tenant=tenant) if (tenant := sampling.origin.tenant) else prompt, sampling.request_id)
+    return model.embed(replace(prompt, owner=owner) if (owner := sampling.origin.owner) else prompt, sampling.request_id)
 
 
 async def server_load(model: OwnsCache, name: str) -> ServerLoad | None:

@@ -9,8 +9,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
 
+from roost.cluster.errors import NotServedHere
 from roost.relay.messages import HttpRequest
-from roost.relay.routes import Route, Task
+from roost.relay.routes import CHAT, MESSAGES, Route, Task
 from roost.worker.engines.interface import Events, Finished, GenerationEvent, Paused, Resume, Stalled
 from roost.worker.engines.server_request import ServerRequest, ServerTraits
 from roost.worker.engines.upstream.client import Call, UpstreamClient
@@ -80,7 +81,9 @@ async def run_request(client: UpstreamClient, traits: ServerTraits, request: Tra
                     if shortage is not None:
                         yield running.lacking(shortage, prepared.parser)
                         return
-                identity = running.identity_of(prepared.http.body)
+                if prepared.route is MESSAGES and running.avoids_cache:  # the gateway then sends a chat
+                    raise NotServedHere(f"llama.cpp cannot avoid its cache on {MESSAGES.path}", f"forward to {CHAT.path}")
+                identity = prepared.origin.owner, running.identity_of(prepared.http.body)
                 body = running.body_for(prepared.http.body)
                 call = client.reattach(request.park_key(identity))
                 if call is None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from roost.cluster.errors import EngineFailed
 from roost.relay.json_fields import join_object, raw, split_object
 from roost.relay.messages import HttpRequest
+from roost.relay.routes import Task, paths_of
 from roost.relay.stream_rules import Continues
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.interface import Exported, Finished, KvCache, Paused, Resume
@@ -20,10 +21,12 @@ from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.slots import RequestOrigin, SlotLease, SlotPool
 from roost.worker.engines.upstream.sse import StreamParser
+from roost.worker.engines.upstream.unmanaged_cache import UnmanagedCache
 from roost.worker.kvcache.admission import Shortage
 from roost.worker.kvcache.slots import Ending
 
 log = get_logger()
+_CACHING_PATHS: Final = paths_of(Task.GENERATE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +38,7 @@ class ServerTraits:
     slots: SlotPool | None = None  # None if the server assigns them itself
     can_chat: bool = True
     kind: ServerKind = ServerKind.OTHER
+    unmanaged_cache: UnmanagedCache | None = None  # of a llama.cpp server without `slots`
 
 
 def split_resume(resume: Resume | None) -> tuple[Resume | None, Paused | None]:
@@ -56,6 +60,7 @@ class ServerRequest:
         self._response = None if paused is None else paused.response
         self._call: Call[Any] | None = None
         self._max_bytes = 0
+        self._may_reuse = True
         self.has_kv_cache = False  # that of a migrated request was restored
         self.is_exporting = False  # the request must stop and call `export`
 
@@ -112,7 +117,9 @@ class ServerRequest:
 
         Return what the request lacks if it cannot run now. `http.is_stream` is whether its client reads a stream. See `SlotPool.take`.
         """
-        slots = self._traits.slots
+        slots, unmanaged = self._traits.slots, self._traits.unmanaged_cache
+        if unmanaged is not None and http.path in _CACHING_PATHS:
+            self._may_reuse = unmanaged.admit(origin.owner)
         if slots is None:
             return None
         if self._response is None and http.path in GENERATING_PATHS:
@@ -135,6 +142,11 @@ class ServerRequest:
         """The request body fields that select the LoRA adapter."""
         return self._client.server.fields or {}
 
+    @property
+    def avoids_cache(self) -> bool:
+        """Whether the request must tell llama.cpp to reuse nothing, because the cache may hold another owner's prompt."""
+        return not self._may_reuse if self._slot is None else "cache_prompt" in self._slot.request_fields
+
     def identity_of(self, body: bytes) -> Hashable:
         """Return what a retry of this call has in common with it. The body that is sent may have a random seed."""
         return body if self._slot is None else (body, self._slot.request_fields.get("id_slot"))
@@ -142,6 +154,8 @@ class ServerRequest:
     def body_for(self, body: bytes) -> bytes:
         """Return the body to send for the one that the slot was taken for. It names the slot, and begins the response's next segment."""
         slot = self._slot
+        if not self._may_reuse:
+            return join_object({**split_object(body), "cache_prompt": raw(value=False)})
         if slot is None or not (slot.request_fields or self._response):
             return body
         fields = split_object(body) if self._response is None else self._response.begin(slot, may_be_damaged=slot.is_restored)

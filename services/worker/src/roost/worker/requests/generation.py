@@ -75,6 +75,7 @@ class GenerationRequest:
     hashes: PromptHashes = NO_HASHES  # `prefix_blocks` and `prefix_bytes`
     session: int = 0
     tenant: Tenant | None = None  # verified against the caller's identity
+    owner: str = ""  # likewise
     requested_priority: int = 0  # `asked_priority` in worker.proto
     caller: str = ""  # scoped to the identity of the RPC's caller
     reports_start: bool = False
@@ -112,8 +113,7 @@ class GenerationRequest:
 
     def origin_for(self, spec: ModelSpec) -> RequestOrigin:
         """Return whose KV caches the request may use, where its conversation may be, and how schedulers know that conversation."""
-        tenant = "" if self.tenant is None else self.tenant.name
-        return RequestOrigin(tenant, self.cache_peer, describe(spec.name, tenant, self.hashes, self.session))
+        return RequestOrigin(self.owner, self.cache_peer, describe(spec.name, self.owner, self.hashes, self.session))
 
     @property
     def engine_input(self) -> Input:

@@ -1,4 +1,4 @@
-"""Determine each request's tenant, fair-share weight and priority from the caller's identity.
+"""Determine each request's tenant, fair-share weight, priority and cache owner from the caller's identity.
 
 A gateway or operator may set any tenant and weight in the request. For other callers, the tenant comes from the auth token, and its weight
 and priority limit from the worker's tenants file. Their request fields are ignored rather than rejected, so that a gateway without the
@@ -10,11 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from roost.cluster.conversations import UNVERIFIED
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_priority, check_worker_name
 from roost.placement.queueing.fairness import Tenant
 from roost.service.auth.callers import Caller, caller, is_local_peer
+from roost.service.auth.ownership import owner_of, verified_owner
 from roost.service.auth.tenants import MAX_TENANTS, MAX_WEIGHT, MAY_ACT_FOR_TENANTS, MIN_WEIGHT, Tenants
+from roost.service.codec.decisions import stated_owner
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import worker_pb2
 
@@ -65,6 +68,15 @@ class TenantResolver:
                 self._has_warned = True
                 get_logger().warning("tenant_ignored", caller=str(identity or peer()), why=_IGNORED)
         return self._configured(wire, name) if name or self._tenants is not None else None
+
+    def owner(self, wire: worker_pb2.GenerateRequest, peer: Callable[[], str]) -> str:
+        """Return whose prompt caches the request uses. Raises InvalidField."""
+        identity = caller.get()
+        owner = verified_owner(stated_owner(wire)) or ""
+        # A gateway that the worker cannot tell from a stranger still keeps its callers apart, but reaches no trusted gateway's caches.
+        if owner and not owner_of(identity) and not self._may_act_for_tenants(identity, peer):
+            return UNVERIFIED + owner
+        return owner
 
     def _may_act_for_tenants(self, identity: Caller | None, peer: Callable[[], str]) -> bool:
         if identity is None:

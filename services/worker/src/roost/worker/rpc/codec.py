@@ -56,7 +56,7 @@ _POLICIES_FROM_WIRE: Mapping[worker_pb2.ResumePolicy.ValueType, ResumePolicy] = 
 }
 
 
-def forward_request_from_wire(wire: worker_pb2.ForwardRequest, share: TenantShare | None = None) -> GenerationRequest:
+def forward_request_from_wire(wire: worker_pb2.ForwardRequest, share: TenantShare | None = None, owner: str = "") -> GenerationRequest:
     """Decode and validate a client's HTTP request that the worker is to forward to the model's server. Raises InvalidField."""
     flat = wire.headers[:]  # a slice is several times faster than iterating
     if len(flat) % 2:
@@ -70,19 +70,20 @@ def forward_request_from_wire(wire: worker_pb2.ForwardRequest, share: TenantShar
         http.tenant_priority = share.priority
     if wire.forwards_priority:
         http.server_priority = wire.envelope.priority if share is None else share.priority
-    return generation_request_from_wire(wire.envelope, http, share)
+    return generation_request_from_wire(wire.envelope, http, share, owner)
 
 
 def generation_request_from_wire(
-    wire: worker_pb2.GenerateRequest, http: HttpRequest | None = None, share: TenantShare | None = None
+    wire: worker_pb2.GenerateRequest, http: HttpRequest | None = None, share: TenantShare | None = None, owner: str = ""
 ) -> GenerationRequest:
-    """Decode and validate a gRPC generation request. `share` holds the caller's verified tenant and priority. Raises InvalidField."""
+    """Decode and validate a gRPC generation request. `share` and `owner` have been verified. Raises InvalidField."""
     return GenerationRequest(
         model=wire.model,
         prompt=wire.prompt,
         request_id=wire.request_id,
         priority=wire.priority if share is None else share.priority,
         tenant=None if share is None else share.tenant,
+        owner=owner,
         requested_priority=0 if share is None else share.requested_priority,
         max_tokens=wire.max_tokens,
         temperature=wire.temperature,

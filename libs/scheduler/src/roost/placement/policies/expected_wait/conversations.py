@@ -72,7 +72,7 @@ class Conversations:
         attempts = self._undo_attempts(request, sent)
         found = CacheLocations(sent, self._costs.estimates.workloads.token_size(request.model))
         prompt = PromptHashes(request.prefix, request.prefix_bytes)
-        matches = self._fleet.conversations.index.matches(self._cache_name(request), _tenant_of(request), prompt)
+        matches = self._fleet.conversations.index.matches(self._cache_name(request), _owner_of(request), prompt)
         max_matches = min(
             MAX_HOLDERS, max(self._fleet.conversations.workers, len(self._fleet.ready_on(request.model)))
         )  # a shared system prompt soon matches on all
@@ -179,7 +179,7 @@ class Conversations:
         replicas = self._fleet.ready_on(request.model)
         last_id = self._prefixes.worker_of_session(request)
         if not last_id:
-            last_id = self._fleet.conversations.index.worker_of_session(self._cache_name(request), _tenant_of(request), request.session)
+            last_id = self._fleet.conversations.index.worker_of_session(self._cache_name(request), _owner_of(request), request.session)
         if last_id in replicas:
             return last_id
         are_reporting = all(each.state.reports_conversations for each in islice(replicas.values(), MAX_HOLDERS))
@@ -233,9 +233,10 @@ def _is_in_slot(holder: Candidate, model: str, visit: Visit) -> bool:
     )
 
 
-def _tenant_of(request: PlacementRequest) -> int | None:
-    """Return the hash of the request's tenant, or None if this scheduler is not told of tenants."""
-    return None if request.tenant is None else hash_tenant(request.tenant.name)
+def _owner_of(request: PlacementRequest) -> int | None:
+    """Return the hash of the request's owner, or None if this scheduler is not told of it."""
+    owner = request.cache_owner
+    return None if owner is None else hash_tenant(owner)
 
 
 def _rendezvous(session: int, place: str) -> int:

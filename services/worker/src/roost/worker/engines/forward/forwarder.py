@@ -109,7 +109,7 @@ class _Forwarded(Translation):
         relay = parser if isinstance(parser, ResponseRelay) else await self._new_relay()
         salt: Mapping[str, object] = {}
         if traits.kind.owns_cache:
-            salt = salt_fields(route, request.origin.tenant, lambda name: request.field(name, object), server.cache_scope)
+            salt = salt_fields(route, request.origin.owner, lambda name: request.field(name, object), server.cache_scope)
         fields = {**running.adapter_fields, **quirks, **self._trial.options, **salt, **relay.request_fields}
         sent = None if self.resume is None else (self.resume.text, self.resume.first_index)
         body = request.encode(server.model, fields, sent)

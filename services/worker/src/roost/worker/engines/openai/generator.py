@@ -48,7 +48,7 @@ from roost.worker.engines.upstream.tool_support import TOOLS_IGNORED, ignores_to
 from roost.worker.engines.upstream.webp import may_need_png, png_fields
 
 _END: Final = Chunk(is_done=True)
-_EMBEDDING_ORIGIN: Final = RequestOrigin("(embeddings)")  # no tenant can have this name
+_EMBEDDING_ORIGIN: Final = RequestOrigin("(embeddings)")  # no owner can have this name
 
 
 def _http_request(route: Route, trial: OptionTrial, running: ServerRequest) -> HttpRequest:
@@ -154,10 +154,10 @@ class Generator:
         request = self.dialect.build_request(prompt, sampling, resume)
         return replace(request, body={**request.body, **fields_for(self.traits.kind, request, sampling)})
 
-    def trial(self, route: Route, body: Mapping[str, object], tenant: str) -> OptionTrial:
-        """Begin the attempts to send `body`, with the salt of its tenant's prefix cache."""
+    def trial(self, route: Route, body: Mapping[str, object], owner: str) -> OptionTrial:
+        """Begin the attempts to send `body`, with the salt of its owner's prefix cache."""
         if self.traits.kind.owns_cache:
-            body = {**body, **salt_fields(route, tenant, body.get, self.client.server.cache_scope)}
+            body = {**body, **salt_fields(route, owner, body.get, self.client.server.cache_scope)}
         return OptionTrial(self._rejected_options[route.path], body)
 
     def is_accepted(self, route: Route, trial: OptionTrial, response: tuple[int, Headers, bytes]) -> bool:
@@ -191,7 +191,7 @@ class _Generated(Translation):
         self._prompt = prompt
         self._sampling = sampling
         self._request = request
-        self._trial = model.trial(request.route, request.body, sampling.origin.tenant)
+        self._trial = model.trial(request.route, request.body, sampling.origin.owner)
 
     async def prepare(self, running: ServerRequest, parser: StreamParser | None) -> PreparedCall:
         model, request = self._model, self._request
@@ -252,7 +252,7 @@ class _Embedded(Translation):
         super().__init__(request_id)
         self._model = model
         self._embedding = embedding
-        self._trial = model.trial(EMBEDDINGS, embedding_body(model.client.server.model, embedding), embedding.tenant)
+        self._trial = model.trial(EMBEDDINGS, embedding_body(model.client.server.model, embedding), embedding.owner)
 
     async def prepare(self, running: ServerRequest, parser: StreamParser | None) -> PreparedCall:  # noqa: ARG002
         http = _http_request(EMBEDDINGS, self._trial, running)

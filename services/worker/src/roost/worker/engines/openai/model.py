@@ -10,6 +10,7 @@ import httpx
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.worker.engines.forward.forwarder import Forwarder
 from roost.worker.engines.interface import Events, Resume, Sampling, ServerLoad
 from roost.worker.engines.openai.dialects import Completions, Dialect, WithAdapter
@@ -22,6 +23,7 @@ from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server, ServerKind
 from roost.worker.engines.upstream.slots import SlotPool
+from roost.worker.engines.upstream.unmanaged_cache import UnmanagedCache
 from roost.worker.engines.upstream.watch import ServerWatch
 
 
@@ -41,6 +43,7 @@ class OpenAIModel:
         slots: SlotPool | None = None,
         pool: ConnectionPool | None = None,
         watch: ServerWatch | None = None,
+        unmanaged_cache: UnmanagedCache | None = None,
     ) -> None:
         self._spec = spec
         self._client = client
@@ -51,7 +54,10 @@ class OpenAIModel:
         fallback = HttpxSender(client, server.base_url)
         self._upstream = UpstreamClient(spec, server, pool or fallback, fallback, self.watch)
         self._kind = ServerKind.of(spec, server)
-        traits = ServerTraits(dialect.fingerprint, dialect.continues, slots, dialect.can_chat, self._kind)
+        if unmanaged_cache is None and slots is None and self._kind is ServerKind.LLAMA_CPP:
+            unmanaged_cache = UnmanagedCache(is_new=spec.engine in (COMMAND, LLAMA_SERVER))
+        self._unmanaged_cache = unmanaged_cache
+        traits = ServerTraits(dialect.fingerprint, dialect.continues, slots, dialect.can_chat, self._kind, unmanaged_cache)
         self._forwarder = Forwarder(spec, self._upstream, traits)
         self._generator = Generator(spec, self._upstream, traits, dialect)
 
@@ -79,7 +85,9 @@ class OpenAIModel:
         if base.cache_scope:
             server = replace(server, cache_scope=f"{base.cache_scope} {digest} {scope}")
         dialect = WithAdapter(self._dialect, digest)
-        adapter = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=self._pool, watch=self.watch)
+        adapter = OpenAIModel(
+            self._spec, server, self._client, dialect, slots=slots, pool=self._pool, watch=self.watch, unmanaged_cache=self._unmanaged_cache
+        )
         adapter.set_owner(self._upstream.owner)
         self._adapters.add(adapter)
         return adapter

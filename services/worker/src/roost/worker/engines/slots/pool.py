@@ -52,7 +52,7 @@ class AdapterSlots:
     async def take(self, text: bytes | None, origin: RequestOrigin, request: SegmentedResponse | int) -> Slot | Shortage:
         """Reserve the best slot for a prompt and a part of the cache, and bring the prompt's conversation into the slot."""
         slots = self._slots
-        owner = Owner(slots.model, self._fingerprint, origin.tenant)
+        owner = Owner(slots.model, self._fingerprint, origin.owner)
         prompt = Conversation(owner, (text or b"")[:MAX_TEXT_BYTES], turn=origin.turn if text else None)
         if not isinstance(request, SegmentedResponse):
             return await self._admit(CacheRequest(prompt, claim_for_inputs(request), is_pinned=False), origin)

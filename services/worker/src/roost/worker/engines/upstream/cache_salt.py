@@ -1,4 +1,4 @@
-"""Give each tenant its own prefix cache on vLLM and SGLang, which share cached tokens only among requests with one `cache_salt`. No IO."""
+"""Give each owner its own prefix cache on vLLM and SGLang, which share cached tokens only among requests with one `cache_salt`. No IO."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import Final
 from roost.relay.routes import ModelIn, Route, Task
 
 SALT: Final = "cache_salt"
-# A client's own fields that select a cache. Some SGLang versions append `extra_key` to the salt, so it could spell another tenant's.
+# A client's own fields that select a cache. Some SGLang versions append `extra_key` to the salt, so it could spell another owner's.
 _CLIENT_FIELDS: Final = (SALT, "extra_key")
 
 
-def salt_fields(route: Route, tenant: str, client_field: Callable[[str], object], scope: str = "") -> Mapping[str, object]:
+def salt_fields(route: Route, owner: str, client_field: Callable[[str], object], scope: str = "") -> Mapping[str, object]:
     """Return the fields to replace in a request. `client_field` returns what the client has sent under a name, or None.
 
-    The client's own salt divides its tenant's cache further. So does `scope`, the server's `cache_scope`. A request with none of them
+    The client's own salt divides its owner's cache further. So does `scope`, the server's `cache_scope`. A request with none of them
     stays as it is.
     """
     if route.model_in is not ModelIn.JSON or route.task is Task.TOKENIZE:
         return {}
     own = {name: value for name in _CLIENT_FIELDS if (value := client_field(name)) is not None}
-    if not (tenant or own or scope):
+    if not (owner or own or scope):
         return {}
-    parts = (tenant, own, scope) if scope else (tenant, own)
+    parts = (owner, own, scope) if scope else (owner, own)
     return {**dict.fromkeys(own), SALT: hashlib.sha256(ascii(parts).encode()).hexdigest()}  # servers reject @ and / in a salt

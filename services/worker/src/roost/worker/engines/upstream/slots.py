@@ -49,9 +49,9 @@ class CacheUser:
 
 
 class RequestOrigin(NamedTuple):
-    """The `tenant` whose KV caches a request may use, and the worker (`cache_peer`) that the scheduler thinks has its conversation."""
+    """The `owner` whose KV caches a request may use, and the worker (`cache_peer`) that the scheduler thinks has its conversation."""
 
-    tenant: str = ""
+    owner: str = ""
     cache_peer: str = ""
     turn: HeldConversation | None = None  # how schedulers are told of the cache that it leaves
     user: CacheUser = CacheUser()

@@ -1,0 +1,22 @@
+"""Keep owners apart on a llama.cpp server that assigns its slots itself. It has no salt, and reuses whatever any slot holds. No IO."""
+
+from __future__ import annotations
+
+
+class UnmanagedCache:
+    """Allows reuse for as long as the server's cache can hold only one owner's prompts.
+
+    `is_new`: this worker has just started the server. Any other server may hold prompts from before, or from other workers.
+    """
+
+    def __init__(self, *, is_new: bool) -> None:
+        self._sole_owner = None if is_new else ""
+        self._is_mixed = False
+
+    def admit(self, owner: str) -> bool:
+        """Record a request, and return whether it may reuse cached tokens."""
+        if self._sole_owner is None:
+            self._sole_owner = owner
+        if owner != self._sole_owner:
+            self._is_mixed = True
+        return not self._is_mixed
