@@ -36,7 +36,7 @@ def test_each_worker_may_use_all_cores_unless_the_flag_sets_the_threads(workers,
 
 def test_with_required_keys_every_service_is_its_owners_and_shares_one_metrics_token(tmp_path) -> None:
     specs = cluster_processes(replace(OPTIONS, mode=Mode.HYBRID, gateway_port=8080, state_dir=str(tmp_path), requires_keys=True))
-    assert all("--owner-only" in spec.arguments for spec in specs)
+    assert not any("--no-owner-only" in spec.arguments for spec in specs)
     assert {dict(pairwise(spec.arguments))["--metrics-token-file"] for spec in specs} == {str(tmp_path / "metrics.token")}
 
 
@@ -73,11 +73,12 @@ def test_the_aging_setting_reaches_every_process_that_queues_requests(mode: Mode
 
 
 def test_several_coordinators_agree_through_etcd_and_workers_and_clients_know_them_all() -> None:
-    options = replace(OPTIONS, mode=Mode.HYBRID, coordinators=3)
+    options = replace(OPTIONS, mode=Mode.HYBRID, coordinators=3, etcd_dir="/private")
     specs = {spec.name: " ".join(spec.arguments) for spec in cluster_processes(options)}
     names = ["coordinator", "coordinator-2", "coordinator-3"]
     assert [name for name in specs if not name.startswith(("worker", "sidecar"))] == ["etcd-1", "etcd-2", "etcd-3", *names]
-    assert all("--etcd 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383" in specs[name] for name in names)
+    assert all("--etcd unix:/private/client:1,unix:/private/client:2,unix:/private/client:3" in specs[name] for name in names)
+    assert "http://" not in specs["etcd-1"]
     further = ",".join(options.coordinator_addresses[1:])
     assert f"--further-coordinators {further}" in specs["worker-1"]
     assert further in options.targets[0]

@@ -18,7 +18,7 @@ async def test_a_cluster_of_several_coordinators_starts_serves_and_prints_a_summ
     base = free_ports(20)
     done = await roost(
         *("up", "--simulated", "--coordinators", "3", "--workers", "1", "--duration", "1", "--json", "--log-dir", str(tmp_path)),
-        *("--coordinator-port", str(base), "--base-worker-port", str(base + 3), "--base-etcd-port", str(base + 5)),
+        *("--coordinator-port", str(base), "--base-worker-port", str(base + 3)),
         *("--gateway-port", "0", "--no-metrics", "--model", "gpt-j-6b", "--max-tokens", "4"),
     )
     assert done.code == 0, done.err

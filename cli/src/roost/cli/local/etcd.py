@@ -1,4 +1,4 @@
-"""Exec etcd from `python -m roost.cli.local.etcd ARGUMENTS`, because the local cluster starts every process as a Python module."""
+"""Exec etcd from `python -m roost.cli.local.etcd FOLDER ARGUMENTS`, because the local cluster starts every process as a Python module."""
 
 from __future__ import annotations
 
@@ -16,4 +16,5 @@ def is_installed() -> bool:
 
 
 if __name__ == "__main__":
-    os.execvp(PROGRAM, [PROGRAM, *sys.argv[1:]])  # noqa: S606  # deliberately no shell
+    os.chdir(sys.argv[1])
+    os.execvp(PROGRAM, [PROGRAM, *sys.argv[2:]])  # noqa: S606  # deliberately no shell

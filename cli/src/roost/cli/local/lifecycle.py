@@ -30,6 +30,7 @@ from roost.cli.subcommands.generate import stream_text
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState, Generation
 from roost.client.transport.targets import DEFAULT_TARGET
+from roost.service.auth.sign_in import needs_sign_in, sign_in_link
 from roost.service.files import FOLDER, PRIVATE_FOLDER, make_folder
 from roost.service.process.addresses import join
 
@@ -227,13 +228,13 @@ class ClusterLifecycle:
         self._print_line(f"Ready: {workers} of {workers} workers have registered. Cluster address: {self._cluster.coordinator_address}")
         for line in (*ready_lines(state), *self._options.gpu_steps):
             self._print_line(line)
-        if self._cluster.host in WILDCARDS:
+        if self._cluster.host in WILDCARDS and self._cluster.is_open:
             port = self._cluster.client_port
             self._print_line(f"Address for other machines: {join(self._cluster.advertised_host, port)}; authentication is off")
         if self._cluster.gateway_port:
             self._print_line(f"OpenAI API: http://{self._cluster.gateway_address}/v1")
         if self._cluster.metrics_port is not None:
-            self._print_line(f"Web console: {self._cluster.gateway_console or self._console_url(self._cluster.metrics_port)}")
+            self._print_line(f"Web console: {self._gateway_console() or self._console_url(self._cluster.metrics_port)}")
             self._print_line(f"Metrics: {self._metrics_urls(self._cluster.metrics_port)}")
         for line in unfit_model_lines(state.models):
             self._print_line(line)
@@ -242,6 +243,13 @@ class ClusterLifecycle:
             self._print_line(f"Prometheus needs the token in {Path(self._cluster.state_dir, METRICS_TOKEN_FILE)}")
         if not self._options.model:
             self._print_line(f"Try: {self.command_line('generate', example_model(state), 'Once upon a time')}")
+
+    def _gateway_console(self) -> str:
+        """Return the URL of the gateway's console, as a sign-in link where it may not recognise the owner's browser."""
+        url = self._cluster.gateway_console
+        if url and self._cluster.state_dir and needs_sign_in(self._cluster.host):
+            return sign_in_link(url, Path(self._cluster.state_dir, "gateway"))
+        return url
 
     async def _first_request(self, client: RoostClient) -> None:
         self._print_line(f"First request, to {self._options.model}: {self._options.prompt!r}")

@@ -43,6 +43,7 @@ from roost.cluster.worker_state import Liveness
 from roost.coordinator.app import coordinator
 from roost.gateway.app import RunningGateway, gateway
 from roost.gateway.settings import GatewaySettings
+from roost.service.auth.sign_in import needs_sign_in, sign_in_link
 from roost.service.catalogue_file import truncate_names
 from roost.service.files import PRIVATE_FOLDER, locked, make_folder
 from roost.service.process.addresses import is_loopback_host, join, reachable_host
@@ -296,13 +297,16 @@ def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterS
     yield from (line.replace("Device: ", "Device:   ", 1) for line in ready_lines(state))
     yield f"API:      {url(reachable_host(settings.host), running.http_port, has_tls=settings.tls is not None)}/v1"
     console_host = WILDCARDS.get(settings.metrics_host, settings.metrics_host)
-    yield f"Console:  {url(console_host, running.metrics_port, has_tls=settings.metrics_tls)}/console/"
+    console = f"{url(console_host, running.metrics_port, has_tls=settings.metrics_tls)}/console/"
+    if settings.state_dir is not None and needs_sign_in(settings.metrics_host) and not settings.has_credentials:
+        console = sign_in_link(console, settings.state_dir)
+    yield f"Console:  {console}"
     yield f"Log:      {log_file}"
     if settings.cluster != DEFAULT_TARGET:
         yield f"For other `roost` commands: export ROOST_COORDINATOR={settings.cluster}"
-    if settings.require_keys:
+    if settings.requires_keys:
         yield "Callers need a key: roost api-keys create NAME"
         yield f"So does the console: add --role operator. Prometheus needs the token in {settings.metrics_token_file}"
     elif not (is_loopback_host(settings.host) or settings.access.authenticates):
-        yield "Anyone who can reach the API can use the models; --require-keys prevents that."
+        yield "Anyone who can reach the API can use the models, because keys are turned off."
     yield f"Ready. Try: {shlex.join(['roost', 'generate', example, 'Once upon a time'])}" if example else "Ready."

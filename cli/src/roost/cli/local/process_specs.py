@@ -10,11 +10,11 @@ from pathlib import Path, PurePath
 from roost.cli.local.state_database import DATABASE_VARIABLE, choose_database
 from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
-from roost.service.process.addresses import join
+from roost.service.process.addresses import is_loopback_host, join
 from roost.service.process.deployment import LOCAL_CLUSTER_VARIABLE
 from roost.service.process.memory_limit import SHARED_MEMORY, model_memory_bytes
 
-METRICS_TOKEN_FILE = "metrics.token"  # noqa: S105  # in the state folder of a cluster that requires keys
+METRICS_TOKEN_FILE = "metrics.token"  # noqa: S105  # in the state folder
 MAX_WORKERS = 64  # sanity limit for one machine
 WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "::1"}  # noqa: S104  # address to dial for each wildcard bind address
 LOOPBACK = "127.0.0.1"
@@ -22,7 +22,6 @@ COORDINATOR = "coordinator"
 WORKER_MODULE = "roost.worker"
 BASE_GOSSIP_PORT = 7945
 BASE_SIDECAR_PORT = 7845
-BASE_ETCD_PORT = 2379
 GATEWAY_METRICS_OFFSET = 80  # beyond the workers' metrics ports
 GATEWAY_GRPC_OFFSET = 1000  # 9080 beside 8080
 SIDECAR_METRICS_OFFSET = 100  # beyond the workers' metrics ports
@@ -69,7 +68,7 @@ class ClusterOptions:
     Ports, with i counted from 1:
     - Worker i: base_worker_port + i, with metrics on metrics_port + i. If `metrics_port` is None, metrics use any free port.
     - Gossip sidecar i: gossip on base_gossip_port + i, gRPC on base_sidecar_port + i.
-    - Coordinator i: coordinator_port + i - 1. Several coordinators need 3 etcd members, with 2 ports each from base_etcd_port.
+    - Coordinator i: coordinator_port + i - 1.
     - Gateway: HTTP on gateway_port, gRPC on gateway_port + 1000. Port 0 disables the gateway.
     """
 
@@ -93,7 +92,7 @@ class ClusterOptions:
     gateway_grpc_port: int = 0  # 0: gateway_port + 1000
     gateway_metrics_port: int = 0  # 0: metrics_port + 80
     coordinators: int = 1
-    base_etcd_port: int = BASE_ETCD_PORT
+    etcd_dir: str = ""  # a private folder for the sockets of etcd, which several coordinators need
     adopt: str = ""  # URLs of running model servers for the first worker to manage
     host_memory: str = ""
     gpus: tuple[WorkerGpus, ...] = ()  # one entry per worker, or none
@@ -107,14 +106,14 @@ class ClusterOptions:
         if self.coordinators > 1 and not self.mode.has_coordinator:
             raise InvalidField("coordinators", "--mode gossip has no coordinator; omit this option, or choose central or hybrid")
         if self.requires_keys and not self.mode.has_coordinator:
-            raise InvalidField("require-keys", "--mode gossip has no coordinator to keep the keys; choose central or hybrid")
+            fix = "choose central or hybrid, or let anyone who reaches --host use the models with --no-require-keys"
+            raise InvalidField("require-keys", f"--mode gossip has no coordinator to keep the keys; {fix}")
         if not 1 <= self.workers <= MAX_WORKERS:
             raise InvalidField("workers", f"must be 1-{MAX_WORKERS} (got {self.workers})")
         if self.adopt and self.workers > 1 and not self.models:
             raise InvalidField("workers", "only one worker can adopt a server; omit this option, or give the others models with --models")
         for name, port, highest in (
             ("coordinator-port", self.coordinator_port, self.coordinator_port + self.coordinators - 1),
-            ("base-etcd-port", self.base_etcd_port, self.base_etcd_port + 2 * ETCD_MEMBERS - 1),
             ("base-worker-port", self.base_worker_port + 1, self.base_worker_port + self.workers),
             ("base-metrics-port", self.metrics_port or 1, (self.metrics_port or 1) + self._highest_metrics_offset),
             ("base-gossip-port", self.base_gossip_port + 1, self.base_gossip_port + self.workers),
@@ -155,6 +154,11 @@ class ClusterOptions:
     def coordinator_addresses(self) -> tuple[str, ...]:
         """Return each coordinator's local HOST:PORT."""
         return tuple(join(self.dialled_host, self.coordinator_port + offset) for offset in range(self.coordinators))
+
+    @property
+    def is_open(self) -> bool:
+        """Return whether the user has let other machines run requests without a key, also past the gateway."""
+        return not (self.requires_keys or is_loopback_host(self.host))
 
     @property
     def has_etcd(self) -> bool:
@@ -242,8 +246,10 @@ def flags_of(**values: str | float | None) -> list[str]:
 
 def _shared_flags(options: ClusterOptions, number: int) -> tuple[list[str], tuple[PortSpec, ...]]:
     flags = ["--verbose"] if options.is_verbose else []
-    if options.requires_keys:
-        flags += ["--owner-only", *flags_of(metrics_token_file=options.state_dir and str(PurePath(options.state_dir, METRICS_TOKEN_FILE)))]
+    if options.state_dir and options.requires_keys:
+        flags += flags_of(metrics_token_file=str(PurePath(options.state_dir, METRICS_TOKEN_FILE)))
+    if options.is_open:
+        flags.append("--no-owner-only")
     if options.metrics_port is None:
         return ["--metrics-port", "0", *flags], ()
     port = options.metrics_port + number
@@ -255,26 +261,23 @@ def _recording(options: ClusterOptions, scheduler: str) -> list[str]:
 
 
 def _etcd(options: ClusterOptions, number: int) -> ProcessSpec:
-    """Build the command line of one local etcd member. etcd listens only on loopback, because it runs without authentication."""
-    name, ports = f"etcd-{number}", [_etcd_port(options, each) for each in range(1, ETCD_MEMBERS + 1)]
-    port = ports[number - 1]
+    """Build the command line of one local etcd member. It has no authentication, so it listens only on sockets in a private folder.
+
+    etcd takes the HOST:PORT of a `unix://` URL as the name of a file in its working directory.
+    """
+    name, client, peer = f"etcd-{number}", f"unix://client:{number}", f"unix://peer:{number}"
     arguments = [
         *flags_of(name=name, data_dir=f"{LOG_DIR_PLACEHOLDER}/{name}", log_level="warn", initial_cluster_token="roost"),  # noqa: S106  # not a secret
-        *flags_of(listen_client_urls=f"http://{LOOPBACK}:{port}", advertise_client_urls=f"http://{LOOPBACK}:{port}"),
-        *flags_of(listen_peer_urls=f"http://{LOOPBACK}:{port + 1}", initial_advertise_peer_urls=f"http://{LOOPBACK}:{port + 1}"),
-        *flags_of(initial_cluster=",".join(f"etcd-{each}=http://{LOOPBACK}:{first + 1}" for each, first in enumerate(ports, 1))),
+        *flags_of(listen_client_urls=client, advertise_client_urls=client, listen_peer_urls=peer, initial_advertise_peer_urls=peer),
+        *flags_of(initial_cluster=",".join(f"etcd-{each}=unix://peer:{each}" for each in range(1, ETCD_MEMBERS + 1))),
     ]
-    return ProcessSpec(name, ETCD_MODULE, tuple(arguments), (PortSpec(port, "--base-etcd-port"), PortSpec(port + 1, "--base-etcd-port")))
-
-
-def _etcd_port(options: ClusterOptions, number: int) -> int:
-    return options.base_etcd_port + 2 * (number - 1)
+    return ProcessSpec(name, ETCD_MODULE, (options.etcd_dir, *arguments), ())
 
 
 def _coordinator(options: ClusterOptions, number: int) -> ProcessSpec:
     shared, metrics_ports = _shared_flags(options, 0 if number == 1 else COORDINATOR_METRICS_OFFSET + number)
     name, port = COORDINATOR if number == 1 else f"{COORDINATOR}-{number}", options.coordinator_port + number - 1
-    servers = [join(LOOPBACK, _etcd_port(options, each)) for each in range(1, ETCD_MEMBERS + 1)] if options.has_etcd else []
+    servers = [f"unix:{options.etcd_dir}/client:{each}" for each in range(1, ETCD_MEMBERS + 1)] if options.has_etcd else []
     arguments = [
         *flags_of(host=options.host, port=port, policy=options.policy, models=options.scheduler_models, aging=options.aging_s),
         *flags_of(etcd=",".join(servers), gateway_console=options.gateway_console),
@@ -330,7 +333,7 @@ def _gateway(options: ClusterOptions) -> ProcessSpec:
         *flags_of(host=options.host, http_port=port, port=grpc_port, cluster=",".join(options.targets)),
         "--drain-timeout=0",  # the whole cluster stops with it, so there is nothing to wait for
         *flags_of(state_dir=options.state_dir and str(PurePath(options.state_dir, "gateway"))),
-        *(["--require-keys"] if options.requires_keys else []),
+        "--require-keys" if options.requires_keys else "--no-require-keys",
         *shared,
     ]
     ports = (PortSpec(port, "--gateway-port"), PortSpec(grpc_port, "--gateway-port"), *metrics_ports)

@@ -37,7 +37,7 @@ class ServeOptions:
     adopt: str | None = None
     memory: str | None = None
     threads: int | None = None
-    requires_keys: bool = False
+    requires_keys: bool | None = None
     state_dir: Path | None = None
     is_verbose: bool = False
     host: str | None = None
@@ -86,8 +86,8 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
     gateway = _parse(
         GatewaySettings,
         {"host": options.host, "http_port": options.port, "metrics_port": options.console_port}
-        | {"require_keys": options.requires_keys or None, "allow_pull": options.allows_pull or None, "state_dir": folder / "gateway"},
-        defaults={"drain_timeout_s": 0},
+        | {"require_keys": options.requires_keys, "allow_pull": options.allows_pull or None, "state_dir": folder / "gateway"},
+        defaults={"drain_timeout_s": 0, "metrics_token_file": folder / METRICS_TOKEN_FILE},
     )
     no_models = Path(os.devnull) if worker.adopt else None  # adopted servers replace the built-in models
     coordinator = _parse(
@@ -96,8 +96,8 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
         | {"database": choose_database(folder), "state_dir": folder},
         defaults={"metrics_port": 0},
     )
-    if gateway.require_keys:
-        coordinator, worker, gateway = _guarded(coordinator, folder), _guarded(worker, folder), _guarded(gateway, folder)
+    if gateway.requires_keys:
+        coordinator, worker = _guarded(coordinator, folder), _guarded(worker, folder)
     check_free(gateway.host, gateway.http_port)
     taken = {gateway.http_port}
 
@@ -124,7 +124,7 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
 
 
 def _guarded[S: BaseSettings](settings: S, folder: Path) -> S:
-    """Keep other users of the machine from managing a service, and give Prometheus a token."""
+    """Keep other users of the machine from bypassing the keys, or reading a service's metrics without Prometheus's token."""
     token_file = getattr(settings, "metrics_token_file", None) or folder / METRICS_TOKEN_FILE
     return settings.model_copy(update={"owner_only": True, "metrics_token_file": token_file})
 

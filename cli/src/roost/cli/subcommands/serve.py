@@ -77,7 +77,7 @@ def serve(
             "--print-unit", metavar="", help="Print a systemd user unit, or on macOS a launchd agent, that runs this command at login."
         ),
     ] = False,
-    require_keys: Annotated[bool, require_keys_option()] = False,
+    require_keys: Annotated[bool | None, require_keys_option()] = None,
     allow_pull: Annotated[
         bool, typer.Option("--allow-pull", metavar="", help="Let callers without a key add and remove hub models, as with `ollama pull`.")
     ] = False,
@@ -118,7 +118,8 @@ def serve(
         }
         values |= {"--console-port": console_port, "--coordinator-port": coordinator_port}
         values |= {"--idle-unload": None if idle_unload == DEFAULT_IDLE else idle_unload}
-        switches = {"--require-keys": require_keys, "--allow-pull": allow_pull, "--verbose": verbose}
+        switches = {"--require-keys": require_keys, "--no-require-keys": require_keys is False}
+        switches |= {"--allow-pull": allow_pull, "--verbose": verbose}
         flags = [f"{flag}={value}" for flag, value in (*values.items(), *(("--adopt", url) for url in adopt or ())) if value is not None]
         _print_unit([*(str(path.absolute()) for path in paths), *filter(None, sources), *flags, *filter(switches.get, switches)])
         return

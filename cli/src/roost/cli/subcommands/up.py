@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
+from functools import partial
 from importlib.resources import files
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import typer
@@ -15,7 +17,7 @@ from roost.cli.local import etcd
 from roost.cli.local.gateway_ports import with_free_gateway_ports
 from roost.cli.local.lifecycle import ClusterLifecycle, UpOptions
 from roost.cli.local.preconditions import check_installed, checked_models
-from roost.cli.local.process_specs import BASE_ETCD_PORT, BASE_GOSSIP_PORT, BASE_SIDECAR_PORT, ClusterOptions, Mode, cluster_processes
+from roost.cli.local.process_specs import BASE_GOSSIP_PORT, BASE_SIDECAR_PORT, ClusterOptions, Mode, cluster_processes
 from roost.cli.options import examples, not_negative, positive
 from roost.cli.runner import print_stderr, run
 from roost.cli.subcommands.start_options import (
@@ -31,7 +33,7 @@ from roost.cli.subcommands.start_options import (
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.sizes import missing_unit
 from roost.service.files import PRIVATE_FOLDER, locked, make_folder, state_home
-from roost.service.process.addresses import reachable_host
+from roost.service.process.addresses import is_loopback_host, reachable_host
 from roost.service.process.memory_limit import SHARED_MEMORY
 
 WORKERS = 3
@@ -142,7 +144,7 @@ def up(
         ),
     ] = None,
     state_dir: Annotated[Path | None, state_dir_option("the database", "up-PORT")] = None,
-    require_keys: Annotated[bool, require_keys_option("ROOST_GATEWAY_REQUIRE_KEYS")] = False,
+    require_keys: Annotated[bool | None, require_keys_option("ROOST_GATEWAY_REQUIRE_KEYS")] = None,
     record: Annotated[
         Path | None,
         typer.Option(
@@ -203,9 +205,6 @@ def up(
     ] = BASE_METRICS_PORT,
     base_gossip_port: Annotated[int, port_option("--base-gossip-port", "Sidecar i (from 1) gossips on PORT + i.")] = BASE_GOSSIP_PORT,
     base_sidecar_port: Annotated[int, port_option("--base-sidecar-port", "Sidecar i serves gRPC on PORT + i.")] = BASE_SIDECAR_PORT,
-    base_etcd_port: Annotated[
-        int, port_option("--base-etcd-port", "First port of the 3 local etcd members, used with several coordinators.")
-    ] = BASE_ETCD_PORT,
     metrics: Annotated[
         bool,
         typer.Option(
@@ -241,7 +240,7 @@ def up(
     if problem := missing_unit(memory):
         print_stderr(f"warning: --memory: {problem}")
 
-    async def main() -> ExitCode:
+    async def main(etcd_dir: str) -> ExitCode:
         from roost.cli.local.gpus import divide_gpus  # noqa: PLC0415 - needs the worker extra
 
         default_workers = 1 if adopt else WORKERS
@@ -269,11 +268,11 @@ def up(
             base_gossip_port=base_gossip_port,
             base_sidecar_port=base_sidecar_port,
             coordinators=coordinators,
-            base_etcd_port=base_etcd_port,
+            etcd_dir=etcd_dir,
             record_dir=str(record or ""),
             aging_s=aging,
             state_dir=str(state_dir or state_home() / f"up-{coordinator_port}") if mode.has_coordinator else "",
-            requires_keys=require_keys,
+            requires_keys=not is_loopback_host(host) if require_keys is None else require_keys,
             adopt=",".join(adopt or ()),
             gateway_port=http_port if missing_extra("roost.gateway") is None else 0,
         )
@@ -290,7 +289,8 @@ def up(
                     held.enter_context(locked(Path(cluster.state_dir, "running.lock")))
             return await ClusterLifecycle(cluster, cluster_processes(cluster), options).run()
 
-    run(main, as_json=as_json)
+    with TemporaryDirectory(prefix="roost-etcd-") if coordinators > 1 else nullcontext("") as etcd_dir:
+        run(partial(main, etcd_dir), as_json=as_json)
 
 
 def _is_builtin_simulated(model: str) -> bool:

@@ -122,8 +122,9 @@ class Console:
         if name == "events":
             return self._stream(start_response, _scope(query), caller, browser)
         if name == "who":
-            may_manage = self._admin is not None and bool(caller.name or browser.is_local)
-            who = {"name": caller.name, "role": caller.role.value, "has_pages": may_manage, "is_one_machine": self._is_one_machine}
+            is_gateway = self._admin is not None
+            who: dict[str, Json] = {"name": caller.name, "role": caller.role.value, "is_one_machine": self._is_one_machine}
+            who |= {"has_pages": is_gateway and _may_open_pages(caller, browser), "has_sign_in": is_gateway and browser.is_local}
             return self._respond(start_response, "200 OK", "application/json", dumps(who).encode())
         if name == "explain":
             return self._respond(
@@ -135,7 +136,7 @@ class Console:
         return self._respond(start_response, "404 Not Found", "text/plain", b"there is no such page\n")
 
     def _manage(self, admin: AdminRelay, path: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        """Serve a management route for this page alone. Without a credential, only a browser on this machine is an operator."""
+        """Serve a management route for this page alone. Without a credential, only the owner's browser is an operator."""
         browser, method = self._guard.caller_of(environ), environ["REQUEST_METHOD"]
         path = path.encode("latin-1").decode("utf-8", "replace")
         try:
@@ -144,8 +145,8 @@ class Console:
             if method != "GET":
                 check_is_json(environ.get("CONTENT_TYPE", ""))
             caller = self._guard.identify(browser)
-            if not (caller.name or browser.is_local):  # not even with --insecure: any page can reach the port under its own host name
-                raise NotAllowed("a browser without a token", "manage Roost from another machine; open the console at 127.0.0.1 (ssh -L)")
+            if not _may_open_pages(caller, browser):
+                raise NotAllowed("a browser that has not signed in", "manage Roost: open the console at 127.0.0.1 (ssh -L), and sign in")
             query = dict(parse_qsl(environ.get("QUERY_STRING", "")))
             status, content, content_type = admin(AdminCall(caller, method, path, query, body))
         except RoostError as error:
@@ -230,8 +231,8 @@ class Console:
 
     def _still_identifies(self, browser: HttpCaller, caller: Caller) -> bool:
         try:
-            return self._guard.identify(browser) == caller
-        except NotIdentified:
+            return not browser.authorization or self._guard.identify(browser) == caller
+        except NotIdentified, NotAllowed:
             return False
 
 
@@ -264,6 +265,11 @@ def console(  # noqa: PLR0913 - what each kind of process adds
         yield Console(snapshots, config, playground_relay, admin_relay, is_one_machine=is_one_machine)
     finally:
         snapshots.close()
+
+
+def _may_open_pages(caller: Caller, browser: HttpCaller) -> bool:
+    """Return whether a caller may use the management routes. Even with --insecure, a browser on another machine needs a credential."""
+    return bool(caller.name) or (browser.is_local and caller.role is Role.OPERATOR)
 
 
 def _first_value(query: Mapping[str, list[str]], name: str) -> str:

@@ -7,7 +7,7 @@ import os
 import stat
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -63,6 +63,19 @@ def replace_private(path: Path, content: bytes) -> None:
         except BaseException:
             Path(file.name).unlink()
             raise
+
+
+def create_private(path: Path, secret: str) -> None:
+    """Write a file that only its owner can read, unless it exists. Of processes that share it, the first wins. Raises OSError."""
+    if path.exists():
+        return
+    make_folder(path.parent, PRIVATE_FOLDER)
+    with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=f".{path.name}.", encoding="ascii") as file:
+        file.write(f"{secret}\n")
+        file.flush()
+        os.fsync(file.fileno())
+        with suppress(FileExistsError):
+            os.link(file.name, path)
 
 
 @contextmanager

@@ -109,14 +109,12 @@ class ServiceSettings(BaseSettings):
     )
     insecure: bool = Field(
         False,
-        description="without certificates or tokens, give remote callers worker and operator rights instead of only client rights; "
-        "also allow gossip without keys on a non-loopback address",
+        description="without certificates or tokens, make every user and machine an operator; also allow gossip without keys",
     )
-
     owner_only: bool = Field(
-        False,
-        description="without certificates or tokens, give worker and operator rights only to the user who runs this process, not to "
-        "every user of the machine",
+        True,
+        description="without certificates or tokens, serve only the user who runs this process; when off, other users and machines may "
+        "run requests and read the cluster's state, but manage nothing",
     )
 
     @classmethod
@@ -171,6 +169,11 @@ class ServiceSettings(BaseSettings):
     def metrics_endpoint(self) -> MetricsEndpoint:
         tls = self.tls if self.metrics_tls else None
         return MetricsEndpoint(self.metrics_host, self.metrics_port, tls, self.access, token_file=self.metrics_token_file)
+
+    @property
+    def has_credentials(self) -> bool:
+        """Whether callers are identified by certificates or by a tokens file."""
+        return self.tokens is not None or (self.tls is not None and self.tls.authority is not None)
 
     @property
     def access(self) -> AccessConfig:

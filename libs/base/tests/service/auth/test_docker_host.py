@@ -4,8 +4,7 @@ import socket
 
 import pytest
 
-from roost.service.auth.callers import is_local_peer
-from roost.service.auth.docker_host import VARIABLE, DockerHost, find_docker_host
+from roost.service.auth.docker_host import VARIABLE, find_host_addresses
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.http_guard import HttpGuard
 from roost.service.auth.roles import Role
@@ -27,33 +26,20 @@ def root(tmp_path, monkeypatch):
 
 
 def test_outside_compose_the_router_is_another_machine(root):
-    assert find_docker_host({}, root) == DockerHost()
-
-
-@pytest.mark.parametrize(("published_on", "is_trusted"), [("127.0.0.1", True), ("[::1]", True), ("0.0.0.0", False), ("10.0.0.5", False)])
-def test_the_api_trusts_the_router_only_while_it_is_published_on_loopback(root, published_on, is_trusted):
-    host = find_docker_host({VARIABLE: published_on}, root)
-    assert host.at_console == {ROUTER}
-    assert is_local_peer(f"ipv4:{ROUTER}:5000", host.at_api) == is_trusted
-    assert not is_local_peer(f"ipv4:{NEIGHBOUR}:5000", host.at_api)
+    assert not find_host_addresses({}, root)
 
 
 def test_docker_desktop_has_a_second_router(root):
     (root / "proc/sys/kernel").mkdir(parents=True)
     (root / "proc/sys/kernel/osrelease").write_text("6.10.14-linuxkit\n")
-    assert find_docker_host({VARIABLE: "127.0.0.1"}, root).at_console == {ROUTER, "192.168.65.1"}
+    assert find_host_addresses({VARIABLE: "127.0.0.1"}, root) == {ROUTER, "192.168.65.1"}
 
 
 @pytest.mark.parametrize(
-    ("change", "role"),
-    [
-        ({}, Role.OPERATOR),
-        ({"REMOTE_ADDR": NEIGHBOUR}, Role.CLIENT),
-        ({"HTTP_HOST": "rebound.example:9180"}, Role.CLIENT),
-        ({"HTTP_X_FORWARDED_FOR": "10.0.0.9"}, Role.CLIENT),
-    ],
+    ("change", "is_local"),
+    [({}, True), ({"REMOTE_ADDR": NEIGHBOUR}, False), ({"HTTP_X_FORWARDED_FOR": "10.0.0.9"}, False)],
 )
-def test_only_a_browser_on_the_host_is_an_operator(change, role):
+def test_a_browser_on_the_host_is_local_but_no_operator(change, is_local):
     guard = HttpGuard(AccessConfig(host_addresses=frozenset({ROUTER})))
-    request = {"REMOTE_ADDR": ROUTER, "HTTP_HOST": "127.0.0.1:9180"} | change
-    assert guard.identify(guard.caller_of(request)).role is role
+    browser = guard.caller_of({"REMOTE_ADDR": ROUTER, "HTTP_HOST": "127.0.0.1:9180"} | change)
+    assert (browser.is_local, guard.identify(browser).role) == (is_local, Role.CLIENT)

@@ -5,30 +5,24 @@ from pathlib import Path
 import pytest
 
 from roost.cluster.errors import NotAllowed, NotIdentified
+from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.http_guard import HttpCaller, HttpGuard
 from roost.service.auth.roles import Role
+from roost.service.auth.sign_in import SIGN_IN_FILE, sign_in_link
+from roost.service.auth.token_file import TokenFile
 from roost.service.auth.tokens import line_for, new_token
 
 
-@pytest.mark.parametrize(
-    ("browser", "role"),
-    [
-        (HttpCaller("127.0.0.1", "localhost:9100"), Role.OPERATOR),
-        (HttpCaller("127.0.0.1", "127.0.0.1:9100"), Role.OPERATOR),
-        (HttpCaller("::1", "[::1]:9100"), Role.OPERATOR),
-        (HttpCaller("::1", "::1"), Role.OPERATOR),
-        (HttpCaller("127.0.0.1"), Role.OPERATOR),
-        (HttpCaller("203.0.113.7", "203.0.113.1:9100"), Role.CLIENT),
-        # DNS rebinding, and a request forwarded by a local proxy.
-        (HttpCaller("127.0.0.1", "stranger.example:9100"), Role.CLIENT),
-        (HttpCaller("127.0.0.1", "localhost:9100", is_proxied=True), Role.CLIENT),
-    ],
-)
-def test_without_authentication_a_local_browser_is_an_operator(browser: HttpCaller, role: Role) -> None:
-    assert HttpGuard(AccessConfig()).identify(browser).role is role
-    may_be_rebound = browser.host.startswith("stranger.example")
-    assert HttpGuard(AccessConfig(is_insecure=True)).identify(browser).role is (Role.CLIENT if may_be_rebound else Role.OPERATOR)
+def test_the_sign_in_token_makes_any_browser_an_operator_also_where_keys_are_required(tmp_path: Path) -> None:
+    token = sign_in_link("http://127.0.0.1:9180/console/", tmp_path).partition("#token=")[2]
+    assert (tmp_path / SIGN_IN_FILE).stat().st_mode & 0o077 == 0
+    guard = HttpGuard(AccessConfig(keys=KeyRing(), requires_keys=True, sign_in_token=TokenFile(tmp_path / SIGN_IN_FILE)))
+    browser = HttpCaller("203.0.113.7", "gpu.example.org", f"Bearer {token}")
+    assert guard.identify(browser).role is Role.OPERATOR
+    (tmp_path / SIGN_IN_FILE).unlink()
+    with pytest.raises(NotIdentified):
+        guard.identify(browser)
 
 
 def test_with_tokens_a_local_browser_must_send_one_too(tmp_path: Path) -> None:
@@ -65,16 +59,13 @@ def test_over_tls_a_browser_is_identified_by_its_token_or_certificate_from_any_h
             guard.identify(anonymous)
 
 
-@pytest.mark.parametrize(
-    ("host", "role"),
-    [
-        ("nas.lan:9100", Role.OPERATOR),
-        ("nas.home.arpa", Role.OPERATOR),
-        ("nas.local.:9100", Role.OPERATOR),
-        ("coordinator.roost.svc:9100", Role.OPERATOR),
-        ("nas.lan.stranger.example", Role.CLIENT),
-        ("stranger.example.:9100", Role.CLIENT),
-    ],
-)
-def test_an_insecure_console_trusts_names_that_the_public_dns_lacks(host: str, role: Role) -> None:
-    assert HttpGuard(AccessConfig(is_insecure=True)).identify(HttpCaller("203.0.113.7", host)).role is role
+@pytest.mark.parametrize("host", ["nas.lan:9100", "nas.home.arpa", "nas.local.:9100", "coordinator.roost.svc:9100", "[::1]:9100"])
+def test_an_insecure_console_trusts_names_that_the_public_dns_lacks(host: str) -> None:
+    assert HttpGuard(AccessConfig(is_insecure=True)).identify(HttpCaller("203.0.113.7", host)).role is Role.OPERATOR
+
+
+@pytest.mark.parametrize("is_insecure", [False, True])
+@pytest.mark.parametrize("host", ["nas.lan.stranger.example", "stranger.example.:9100"])
+def test_a_page_whose_public_name_leads_here_gets_nothing(host: str, *, is_insecure: bool) -> None:
+    with pytest.raises(NotAllowed):
+        HttpGuard(AccessConfig(is_insecure=is_insecure)).identify(HttpCaller("127.0.0.1", host))

@@ -159,7 +159,8 @@ async def _database(settings: CoordinatorSettings) -> AsyncIterator[Database | N
     from roost.coordinator.database.connection import Database  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
 
     with contextlib.closing(Database(settings.database)) as database:
-        is_one_machine = not settings.kubernetes_lease and all(is_local_peer(f"ipv4:{each}") for each in settings.etcd_servers)
+        etcd_peers = [each if each.startswith("unix:/") else f"ipv4:{each}" for each in settings.etcd_servers]
+        is_one_machine = not settings.kubernetes_lease and all(map(is_local_peer, etcd_peers))
         if database.path is not None and not is_one_machine:
             raise CannotStart("database (--database): coordinators on several machines cannot share a SQLite file; use PostgreSQL")
         await database.check()

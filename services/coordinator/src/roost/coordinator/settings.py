@@ -27,7 +27,7 @@ class CoordinatorSettings(SchedulerSettings):
     etcd: str = Field(
         default="",
         max_length=4096,
-        description="comma-separated HOST:PORT of the etcd servers for leader election; empty for a single coordinator",
+        description="comma-separated HOST:PORT or unix:PATH of the etcd servers for leader election; empty for a single coordinator",
     )
     etcd_key: str = Field(
         default=KEY.decode(),
@@ -93,7 +93,8 @@ class CoordinatorSettings(SchedulerSettings):
     def _check_etcd(cls, etcd: str) -> str:
         for server in filter(None, map(str.strip, etcd.split(","))):
             try:
-                check_address(server)
+                if not server.startswith("unix:/"):
+                    check_address(server)
             except InvalidField as error:
                 raise ValueError(f"{server}: {error.problem}") from error
         return etcd

@@ -34,6 +34,8 @@ def main() -> int:
                 "gateway_started", host=settings.host, http_port=running.http_port, port=running.port, metrics_port=running.metrics_port,
                 cluster=settings.cluster,
             )  # fmt: skip
+            if settings.requires_keys:
+                log.info("keys_required", first_key="roost api-keys create NAME")
             await signals.stop.wait()
             log.info("gateway_stopping")
         log.info("gateway_stopped")

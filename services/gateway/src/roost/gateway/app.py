@@ -57,7 +57,9 @@ from roost.gateway.translation.ollama_management import ModelManager
 from roost.gateway.upstreams import UpstreamPicker
 from roost.gateway.worker_metrics import WorkerMetricsRelay
 from roost.service.auth.audit import Audit
-from roost.service.auth.docker_host import find_docker_host
+from roost.service.auth.docker_host import find_host_addresses
+from roost.service.auth.sign_in import SIGN_IN_FILE
+from roost.service.auth.token_file import TokenFile
 from roost.service.process.rollout import take_rollout_mark
 from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
@@ -108,9 +110,9 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         settings.background_wait_s,
     )
     cluster_access = ClusterAccess(settings)
-    docker_host = find_docker_host(os.environ)
-    access = replace(settings.access, keys=cluster_access.keys, has_tenants=settings.tenants is not None, host_addresses=docker_host.at_api)
-    console_access = replace(access, host_addresses=docker_host.at_console)
+    access = replace(settings.access, keys=cluster_access.keys, has_tenants=settings.tenants is not None)
+    sign_in_token = None if settings.has_credentials else TokenFile(cluster_access.folder / SIGN_IN_FILE)
+    console_access = replace(access, host_addresses=find_host_addresses(os.environ), sign_in_token=sign_in_token)
     dial = partial(open_native_channel, tls=settings.cluster_tls) if settings.front == "native" else None
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(
@@ -163,7 +165,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
                 metrics=service_metrics.grpc,
                 shares_port=settings.share_ports,
                 tls=settings.tls,
-                access=access,
+                access=replace(access, is_owner_only=False),
                 front=settings.front,
                 interceptors=(TrackingInterceptor(requests),),
                 is_for_applications=True,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
@@ -14,7 +15,9 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.sizes import MAX_SIZE_BYTES
 from roost.flow.config import BACKGROUND_WAIT_S
 from roost.relay.messages import MAX_BODY_BYTES
+from roost.service.auth.docker_host import published_on
 from roost.service.auth.guard import AccessConfig
+from roost.service.process.addresses import is_loopback_host
 from roost.service.process.memory_limit import machine_memory_bytes, physical_memory_bytes
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
 from roost.service.settings import ServiceSettings, parse_size_setting
@@ -127,8 +130,14 @@ class GatewaySettings(ServiceSettings):
         default=False,
         description="let callers without a key add and remove hub models with /api/pull and /api/delete, also through a proxy",
     )
-    require_keys: bool = Field(
-        default=False, description="reject callers without an API key (`roost api-keys`), also without --tokens or --tls-authority"
+    require_keys: bool | None = Field(
+        default=None,
+        description="reject callers without an API key (`roost api-keys`); default: on if other machines can reach --host, unless "
+        "--tokens or --tls-authority already identifies callers",
+    )
+    owner_only: bool = Field(
+        default=False,
+        description="without keys, certificates or tokens, show the console only to the user who runs this process",
     )
     state_dir: Path | None = Field(
         default=None,
@@ -162,9 +171,17 @@ class GatewaySettings(ServiceSettings):
         return min(max(share, MIN_REQUEST_MEMORY), MAX_REQUEST_MEMORY)
 
     @property
+    def requires_keys(self) -> bool:
+        """Whether callers need an API key: `require_keys`, or its default for this address."""
+        if self.require_keys is not None:
+            return self.require_keys
+        is_exposed = not is_loopback_host(published_on(os.environ) or self.host)
+        return is_exposed and not self.has_credentials
+
+    @property
     def access(self) -> AccessConfig:
         """The authentication and authorization settings, without the API keys themselves."""
-        return replace(super().access, requires_keys=self.require_keys, trusted_network=None)  # a gateway is the way in
+        return replace(super().access, requires_keys=self.requires_keys, trusted_network=None)  # a gateway is the way in
 
     @property
     def metrics_endpoint(self) -> MetricsEndpoint:

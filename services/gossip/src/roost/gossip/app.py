@@ -26,7 +26,7 @@ from roost.gossip.core.records import SidecarRecord
 from roost.gossip.core.tenant_bypass import TenantBypass
 from roost.gossip.driver import NodeDriver, run_node
 from roost.gossip.gossip_events import NAME, GossipEvents
-from roost.gossip.keys import Keys, read_key_file
+from roost.gossip.keys import Keys, own_key_file, read_key_file
 from roost.gossip.local_worker import LocalWorker
 from roost.gossip.metrics import GossipGauges, GossipMetrics
 from roost.gossip.protocol.config import Address, Config
@@ -94,6 +94,8 @@ async def sidecar(settings: GossipSettings) -> AsyncIterator[RunningSidecar]:
 
     Raises CannotStart if a file is unreadable or a port is in use.
     """
+    if settings.needs_own_key:
+        settings = settings.model_copy(update={"key_file": own_key_file()})
     registry = CollectorRegistry()
     service_metrics = ServiceMetrics("gossip", registry)
     metrics = GossipMetrics(registry, settings.policy)

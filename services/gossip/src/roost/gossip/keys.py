@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import secrets
 import stat
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -15,7 +16,7 @@ from pathlib import Path
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.gossip.wire.keyring import KEY_BYTES, MAX_KEYS, Keyring, key_id
-from roost.service.files import check_private
+from roost.service.files import check_private, create_private, state_home
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import Logger
 
@@ -34,6 +35,16 @@ def read_key_file(path: Path) -> tuple[bytes, ...]:
     if not 1 <= len(set(keys)) <= MAX_KEYS:
         raise CannotStart(f"key_file (--key-file, ROOST_GOSSIP_KEY_FILE): {path} has {len(set(keys))} keys; it must have 1-{MAX_KEYS}")
     return tuple(dict.fromkeys(keys))
+
+
+def own_key_file() -> Path:
+    """Return the key file that this user's sidecars share, and make it if it is missing. Raises CannotStart."""
+    path = state_home() / "gossip.keys"
+    try:
+        create_private(path, base64.b64encode(secrets.token_bytes(KEY_BYTES)).decode())
+    except OSError as error:
+        raise CannotStart(f"the gossip key {path} cannot be made: {error.strerror}; name another file with --key-file") from error
+    return path
 
 
 def _key(line: str, where: str) -> bytes:

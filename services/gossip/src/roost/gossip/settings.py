@@ -58,8 +58,8 @@ class GossipSettings(SchedulerSettings):
     cluster: str = Field("roost", min_length=1, max_length=64, description="cluster name; packets from other clusters are dropped")
     key_file: Path | None = Field(
         None,
-        description="file with the cluster's encryption keys, one per line; empty for no encryption, which requires a loopback address "
-        "or --insecure",
+        description="file with the cluster's encryption keys, one per line; default on a loopback address: a file under "
+        "~/.local/state/roost that this user's sidecars share; with --insecure, no encryption",
     )
     profile: Literal["lan", "serving"] = Field("lan", description="failure detection speed: lan probes every 1 s, serving every 0.5 s")
     dead_after_s: float = Field(
@@ -102,13 +102,18 @@ class GossipSettings(SchedulerSettings):
 
     @model_validator(mode="after")
     def _require_keys_unless_local(self) -> Self:
-        if self.key_file is None and not self.insecure and not is_loopback_host(self.host):
+        if self.needs_own_key and not is_loopback_host(self.host):
             problem = (
                 f"is required to listen on {self.host}: without keys, any host that reaches the gossip port can join; create one key file "
                 "for all sidecars with `roost keys generate > FILE`, or pass --insecure if the network is trusted"
             )
             raise InvalidField("key_file", problem)
         return self
+
+    @property
+    def needs_own_key(self) -> bool:
+        """Whether nothing that the user has set keeps others out of gossip, or lets them in."""
+        return self.key_file is None and not self.insecure and self.access.trusted_network is None
 
     @property
     def name(self) -> str:

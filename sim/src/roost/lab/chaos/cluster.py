@@ -108,14 +108,14 @@ async def prepare_cluster(scenario: ChaosScenario, folder: Path) -> AsyncIterato
 
 def _options(scenario: ChaosScenario, folder: Path) -> ClusterOptions:
     port_count = 4 * scenario.workers + 1
-    gateway_offset = port_count + scenario.coordinators + 2 * ETCD_MEMBERS
+    gateway_offset = port_count + scenario.coordinators + ETCD_MEMBERS
     first = free_ports(gateway_offset + 2)
     return ClusterOptions(
         workers=scenario.workers,
         host=HOST,
         coordinators=scenario.coordinators,
         coordinator_port=first + port_count,
-        base_etcd_port=first + port_count + scenario.coordinators,
+        etcd_dir=str(folder),
         base_worker_port=first,
         base_gossip_port=first + scenario.workers,
         base_sidecar_port=first + 2 * scenario.workers,
@@ -159,12 +159,13 @@ def _with_helpers(
 def _with_own_etcd_address(spec: ProcessSpec, options: ClusterOptions) -> ProcessSpec:
     """Make each coordinator reach etcd at a different IP address, so that a firewall rule can cut off just one coordinator."""
     addresses = [etcd_address_for(coordinator.name) for coordinator in coordinators_of(cluster_processes(options))]
+    ports = {f"etcd-{at + 1}": options.coordinator_port + options.coordinators + at for at in range(ETCD_MEMBERS)}
     if spec.module == ETCD_MODULE:
-        port = spec.ports[0].port
+        port = ports[spec.name]
+        spec = replace(spec, ports=(PortSpec(port, "--coordinator-port"),))
         further = ("--listen-client-urls", ",".join(f"http://{address}:{port}" for address in (HOST, *addresses)))
     elif spec.name.startswith(COORDINATOR) and options.has_etcd:
-        ports = range(options.base_etcd_port, options.base_etcd_port + 2 * ETCD_MEMBERS, 2)
-        further = ("--etcd", ",".join(f"{etcd_address_for(spec.name)}:{port}" for port in ports))
+        further = ("--etcd", ",".join(f"{etcd_address_for(spec.name)}:{port}" for port in ports.values()))
     else:
         return spec
     return replace(spec, arguments=(*spec.arguments, *further))

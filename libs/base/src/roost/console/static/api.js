@@ -10,6 +10,9 @@ export class CallError extends Error {
   }
 }
 
+/** Return what the user signed in with: a pasted key, which lasts as long as the tab, or the token of a sign-in link. */
+export const savedToken = () => sessionStorage.getItem("token") ?? localStorage.getItem("token");
+
 /** @returns {never} */
 function notResponding() {
   throw new CallError("The server is not responding.");
@@ -21,7 +24,7 @@ function notResponding() {
  * @param {RequestInit} [options]
  */
 export async function call(path, options = {}) {
-  const token = sessionStorage.getItem("token");
+  const token = savedToken();
   const headers = { ...options.headers, ...(token ? { Authorization: `Bearer ${token}` } : {}) };
   const response = await fetch(path, { ...options, headers }).catch(notResponding);
   if (response.ok) return response;

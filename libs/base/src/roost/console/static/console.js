@@ -1,6 +1,6 @@
 // Reads the console's stream of frames, each a snapshot of the cluster, and has the other modules render them.
 
-import { CallError, call, eventBatches, problemOf } from "./api.js";
+import { CallError, call, eventBatches, problemOf, savedToken } from "./api.js";
 import { $ } from "./dom.js";
 import { drawPages, setViewer } from "./pages.js";
 import { drawPicture } from "./picture.js";
@@ -41,8 +41,8 @@ async function identify(signal) {
   const viewer = await (await call("who", { signal })).json();
   if (viewer.is_one_machine && !site.isOneMachine) useOneMachine();
   $("viewer").textContent = viewer.name ? `${viewer.name} (${viewer.role})` : site.isOneMachine ? "" : `not signed in (${viewer.role})`;
-  $("sign-out").hidden = !sessionStorage.getItem("token");
-  $("use-key").hidden = Boolean(viewer.name) || !viewer.has_pages;
+  $("sign-out").hidden = !savedToken();
+  $("use-key").hidden = Boolean(viewer.name) || !viewer.has_sign_in;
   setViewer(viewer);
 }
 
@@ -50,8 +50,8 @@ function showAccessError(error) {
   $("sign-in").hidden = error.status !== 401;
   $("shown").hidden = $("pages").hidden = true;
   $("viewer").textContent = "";
-  $("sign-out").hidden = !sessionStorage.getItem("token");
-  const isFirstVisit = error.status === 401 && !sessionStorage.getItem("token");
+  $("sign-out").hidden = !savedToken();
+  const isFirstVisit = error.status === 401 && !savedToken();
   $("sign-in-error").textContent = isFirstVisit ? "" : "This key or token is unknown, expired or revoked.";
   setStatus(error.status === 401 ? "not signed in" : error.message, !isFirstVisit);
 }
@@ -76,6 +76,16 @@ async function show(scope) {
   }
 }
 
+/** Sign in with the token of a sign-in link, and take it out of the address bar. Return whether the URL had one. */
+function takeLinkToken() {
+  const token = location.hash.match(/^#token=([\w-]+)$/)?.[1];
+  if (!token) return false;
+  sessionStorage.removeItem("token");
+  localStorage.setItem("token", token);
+  history.replaceState(null, "", location.pathname);
+  return true;
+}
+
 $("back").addEventListener("click", () => show({ first: "", last: "" }));
 $("pause").addEventListener("click", () => {
   page.paused = !page.paused;
@@ -94,7 +104,10 @@ $("use-key").addEventListener("click", () => {
 });
 $("sign-out").addEventListener("click", () => {
   sessionStorage.removeItem("token");
+  localStorage.removeItem("token");
   history.replaceState(null, "", location.pathname);
   location.reload();
 });
+addEventListener("hashchange", () => takeLinkToken() && location.reload());
+takeLinkToken();
 show(page.scope);

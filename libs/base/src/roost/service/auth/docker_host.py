@@ -1,7 +1,7 @@
-"""Give callers on the Docker host the rights of local ones, on those ports of a container that only the host can reach.
+"""Find out how a container's service is published, and from which addresses the Docker host calls it.
 
 Docker relays a connection to a published port, so it arrives from the network's router. Other containers have addresses of their own.
-On a port that is published beyond loopback, other machines may arrive from the router too, so there it proves nothing.
+That tells the host from other machines only on a port that is published on loopback, and never tells the host's accounts apart.
 """
 
 from __future__ import annotations
@@ -11,11 +11,9 @@ import socket
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from roost.service.process.addresses import is_loopback_host
 from roost.service.process.cgroups import read_text
 
 VARIABLE: Final = "ROOST_PUBLISHED_ON"  # where Docker publishes the APIs; whoever sets it must publish the console on loopback
@@ -25,14 +23,6 @@ _HOST_IN_DNS: Final = "host.docker.internal."  # the last dot skips /etc/hosts, 
 _ANYWHERE: Final = "00000000"
 
 
-@dataclass(frozen=True, slots=True)
-class DockerHost:
-    """The source addresses that can only be the host's, on the console's port and on the gRPC API's."""
-
-    at_console: frozenset[str] = frozenset()
-    at_api: frozenset[str] = frozenset()
-
-
 class KernelRoute(NamedTuple):
     """A line of the kernel's IPv4 routing table. `router` is empty for a network that the container is on."""
 
@@ -40,17 +30,21 @@ class KernelRoute(NamedTuple):
     router: str
 
 
-def find_docker_host(environment: Mapping[str, str], root: Path = Path("/")) -> DockerHost:
-    """Return the host's addresses, or none unless VARIABLE is set. `root` holds /proc."""
-    published_on = environment.get(VARIABLE, "").strip("[]")
-    if not published_on:
-        return DockerHost()
+def published_on(environment: Mapping[str, str]) -> str:
+    """Return the address on which Docker publishes the APIs, or "" outside Compose."""
+    return environment.get(VARIABLE, "").strip("[]")
+
+
+def find_host_addresses(environment: Mapping[str, str], root: Path = Path("/")) -> frozenset[str]:
+    """Return the source addresses of the host's calls to the console, or none unless VARIABLE is set. `root` holds /proc."""
+    if not published_on(environment):
+        return frozenset()
     addresses = frozenset(route.router for route in read_routes(root) if route.router and not route.destination.prefixlen)
     kernel = read_text(root / "proc/sys/kernel/osrelease")
     if any(name in kernel for name in _DESKTOP_KERNELS):
         with suppress(OSError):
             addresses |= {socket.gethostbyname(_DESKTOP_ROUTER)}
-    return DockerHost(addresses, addresses if is_loopback_host(published_on) else frozenset())
+    return addresses
 
 
 def containers_can_pose_as_host(root: Path = Path("/")) -> bool:

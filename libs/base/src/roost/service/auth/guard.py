@@ -1,16 +1,19 @@
 """A gRPC server interceptor that authenticates every call and checks that the caller's role may call the method.
 
-If certificates or tokens are configured, they identify the caller. Otherwise local callers get the operator (admin) role and remote callers
-the client role. With `--insecure`, remote callers are operators too. With `--owner-only`, other local users are clients too.
+If certificates or tokens are configured, they identify the caller. Otherwise the user who runs this process is an operator, as are the
+containers of a trusted network and, with `--insecure`, all callers. Others are clients, or with `--owner-only` get nothing.
 """
 
 from __future__ import annotations
 
-import asyncio
+import math
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
+from urllib.parse import unquote
+from weakref import WeakKeyDictionary
 
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.service.auth import callers
@@ -26,17 +29,23 @@ from roost.service.auth.callers import (
     parse_bearer_token,
 )
 from roost.service.auth.delegation import DELEGABLE_METHODS, delegating_operator
-from roost.service.auth.owner import is_owners_peer
+from roost.service.auth.owner import OwnerLookups
 from roost.service.auth.roles import ALSO_AUDITED, OPEN_TO_ALL, PER_CALLER, WITH_SECRETS, Role, roles_for
+from roost.service.auth.token_file import TokenFile
 from roost.service.auth.tokens import KnownTokens, RevocationWatcher, TokenRevoked
 from roost.service.auth.trusted_network import TrustedNetwork
 from roost.service.config_health import HEALTH_CHECK, with_config_health
 from roost.service.rpc.interceptors import Behaviour, Context, Handler, WrappingInterceptor, returns_awaitable
 from roost.service.telemetry.logs import Logger
 
-_REMOTE_ANONYMOUS_HINT = "call it from another machine without a certificate or token; see --tls-authority and --tokens, or --insecure"
-
-_OTHER_USER_HINT = "do this: only the user who started the server may, on its machine"
+_STRANGER: Final = "another user or machine"
+_OWNER_HINT: Final = (
+    "only the user who started this service may, on its machine. Call the gateway instead, or give the service --tls-authority or --tokens"
+)
+_COMPOSE_HINT: Final = (
+    "call the gateway instead, or run `docker compose exec gateway roost ...`. A container that you trust can join the network `cluster`"
+)
+_RECHECK_S: Final = 5.0  # a listing of sockets can miss the owner's
 _PLAINTEXT_KEY_HINT = "send a key in plain text from another machine: enable TLS on this server, or call it from its own machine"
 _CLIENT, _OPERATOR = Caller(Role.CLIENT), Caller(Role.OPERATOR)
 _ROLELESS_OPERATOR: Final = Caller(Role.OPERATOR, "role-less certificate")
@@ -61,9 +70,10 @@ class AccessConfig:
     - `allows_roleless_certificates`: a certificate without a role has operator rights.
     - `keys`: a gateway's API keys. They are checked whenever one is presented; `requires_keys` rejects callers without any credential.
     - `identifies_all`: like `has_tenants`, for tenants that may be added to a database.
-    - `is_owner_only`: without authentication, only the user who runs this process is an operator, not every local user.
-    - `host_addresses`: in a container, the source addresses of its host's callers, who count as local.
-    - `trusted_network`: without certificates or tokens, the only source addresses that may call at all; None for any.
+    - `is_owner_only`: without certificates or tokens, serve only operators, and not even run requests for others.
+    - `host_addresses`: in a container, the source addresses of its host's browsers, which may send a key in plain text.
+    - `trusted_network`: without certificates or tokens, the source addresses that are operators.
+    - `sign_in_token`: the token of the console's sign-in link, which makes a browser an operator.
     """
 
     trust_domain: str = "roost"
@@ -79,16 +89,16 @@ class AccessConfig:
     is_owner_only: bool = False
     host_addresses: frozenset[str] = frozenset()
     trusted_network: TrustedNetwork | None = None
+    sign_in_token: TokenFile | None = None
 
     @property
     def authenticates(self) -> bool:
         """Whether every caller needs a certificate, a token or a key."""
         return self.has_certificates or self.tokens is not None or self.requires_keys
 
-    @property
-    def checks_owner(self) -> bool:
-        """Whether a local caller's user decides its role."""
-        return self.is_owner_only and not self.authenticates
+    def trusts_address(self, host: str) -> bool:
+        """Return whether every caller at an IP address is an operator, where none needs a credential."""
+        return self.is_insecure or (self.trusted_network is not None and bool(host) and self.trusted_network.admits(host))
 
     def known_tokens(self) -> KnownTokens | None:
         """Open the tokens file and the keys, or return None if there are neither. Raises CannotStart."""
@@ -108,10 +118,14 @@ class AccessConfig:
 
 
 class CredentialSource(NamedTuple):
-    """Functions that read a call's `authorization` header (empty if absent) and the names in its verified certificate."""
+    """Functions that read a call's `authorization` header (empty if absent), the names in its verified certificate, and its connection.
+
+    The connection is any object that lasts as long as it does, or None if the server cannot tell.
+    """
 
     authorization: Callable[[Context], str | bytes]
     names: Callable[[Context], tuple[bytes, ...]]
+    connection: Callable[[Context], object] = lambda _: None
 
 
 def _grpcio_authorization(context: Context) -> str:
@@ -138,7 +152,9 @@ class Guard(WrappingInterceptor):
         self._config = config
         self._log = log
         self._is_plain = is_plain
-        self._header_of, self._names_of = credentials
+        self._header_of, self._names_of, self._connection_of = credentials
+        self._lookups = OwnerLookups()
+        self._anonymous: WeakKeyDictionary[object, tuple[Caller, float]] = WeakKeyDictionary()  # a connection's caller, and until when
         self._audit = Audit(config.audit_log, log)
         self._tokens = config.known_tokens()
         self._authenticates = config.authenticates
@@ -159,47 +175,57 @@ class Guard(WrappingInterceptor):
             return with_config_health(behaviour, [kind for kind, is_used in files.items() if is_used])
         allowed = roles_for(method)
         needs_identity = self._authenticates or self._tokens is not None or self._config.has_tenants or self._config.identifies_all
-        checks_owner = self._config.checks_owner and (Role.CLIENT not in allowed or method in PER_CALLER)
-        is_public = Role.CLIENT in allowed and not (needs_identity or checks_owner or method in PER_CALLER)
+        is_public = self._config.is_insecure and Role.CLIENT in allowed and not (needs_identity or method in PER_CALLER)
         if method in OPEN_TO_ALL or is_public:
             return behaviour
         if self._revocations is not None and method in self._streaming_methods:
             behaviour = self._until_revoked(method, behaviour, self._revocations)
         if allowed <= {Role.OPERATOR, Role.COORDINATOR, Role.SIDECAR} or method in ALSO_AUDITED:
             return self._audited(method, allowed, behaviour)
-        if checks_owner:
-            return self._for_owner(method, allowed, behaviour)
         identify, header_of = self._identify, self._header_of
         known = self._tokens and self._tokens.caller
 
-        @returns_awaitable
-        def guarded(request: object, context: Context) -> Awaitable[object]:
-            identity = (known and known(header_of(context))) or identify(method, context)  # fast path: a valid token
+        def run_as(identity: Caller, request: object, context: Context) -> Awaitable[object]:
             if identity.role not in allowed:
                 raise self._deny(method, identity, context)
             callers.caller.set(identity)  # scoped to the call's task
             return behaviour(request, context)
 
-        return guarded
+        async def run_after_lookup(request: object, context: Context) -> object:
+            return await run_as(await self._look_up(method, context), request, context)
 
-    def _for_owner(self, method: str, allowed: frozenset[Role], behaviour: Behaviour) -> Behaviour:
-        """Authorize a call by the caller's user. That takes milliseconds, so the calls that every client may make go without it."""
-
-        async def guarded(request: object, context: Context) -> object:
-            identity = await self._identify_user(method, context)
-            if identity.role not in allowed:
-                raise self._deny(method, identity, context)
-            callers.caller.set(identity)
-            return await behaviour(request, context)
+        @returns_awaitable
+        def guarded(request: object, context: Context) -> Awaitable[object]:
+            identity = (known and known(header_of(context))) or identify(method, context)  # fast path: a valid token
+            return run_after_lookup(request, context) if identity is None else run_as(identity, request, context)
 
         return guarded
 
-    async def _identify_user(self, method: str, context: Context) -> Caller:
-        """Identify the caller like `_identify`, but with `--owner-only` make every other user a client."""
-        identity = self._identify(method, context)
-        if self._config.checks_owner and identity is _OPERATOR and not await asyncio.to_thread(is_owners_peer, context.peer(), self.port):
-            return _CLIENT
+    async def _look_up(self, method: str, context: Context) -> Caller:
+        """Identify a caller without a credential by its address and user, and remember that for its connection. Raises NotAllowed."""
+        peer = context.peer()
+        host = unquote(peer.partition(":")[2]).rpartition(":")[0].strip("[]")
+        if self._config.trusts_address(host) or (is_local_peer(peer) and await self._lookups.is_owner(peer, self.port)):
+            identity, until = _OPERATOR, math.inf
+        elif self._config.is_owner_only:
+            self._log.warning("call_refused", method=method, caller=_STRANGER, peer=peer)
+            raise NotAllowed(_STRANGER, self._for_owner_only(method))
+        else:
+            identity, until = _CLIENT, time.monotonic() + _RECHECK_S
+        if (connection := self._connection_of(context)) is not None:
+            self._anonymous[connection] = identity, until
         return identity
+
+    def _remembered(self, context: Context) -> Caller | None:
+        """Return what `_look_up` has found for the call's connection, if that still holds."""
+        connection = self._connection_of(context)
+        if connection is None or (found := self._anonymous.get(connection)) is None:
+            return None
+        identity, until = found
+        return identity if time.monotonic() < until else None
+
+    def _for_owner_only(self, method: str) -> str:
+        return f"call {method.removeprefix('/')}: {_OWNER_HINT if self._config.trusted_network is None else _COMPOSE_HINT}"
 
     def _until_revoked(self, method: str, behaviour: Behaviour, revocations: RevocationWatcher) -> Behaviour:
         """End a stream with NotIdentified when the token that opened it is revoked."""
@@ -224,7 +250,7 @@ class Guard(WrappingInterceptor):
             identity, result = Caller(Role.CLIENT, "unknown", context.peer()), "refused"
             gateway = None
             try:
-                identity = (await self._identify_user(method, context))._replace(address=identity.address)
+                identity = (self._identify(method, context) or await self._look_up(method, context))._replace(address=identity.address)
                 is_gateway = identity.role is Role.GATEWAY or identity[:2] == _OPERATOR[:2]  # without authentication, it is an operator
                 may_delegate = is_gateway and method in DELEGABLE_METHODS
                 if may_delegate and (operator := delegating_operator(context.invocation_metadata() or ())):
@@ -249,11 +275,12 @@ class Guard(WrappingInterceptor):
             self._log.warning("call_refused", method=method, caller=str(identity), peer=context.peer(), why=hint)
             return NotAllowed(str(identity), f"call {method.removeprefix('/')}: {hint}")
         self._log.warning("call_refused", method=method, caller=str(identity), peer=context.peer())
-        hint = _OTHER_USER_HINT if self._config.is_owner_only else _REMOTE_ANONYMOUS_HINT
-        return NotAllowed(str(identity), what or (f"call {method.removeprefix('/')}" if self._authenticates else hint))
+        if what or self._authenticates or identity.name:
+            return NotAllowed(str(identity), what or f"call {method.removeprefix('/')}")
+        return NotAllowed(_STRANGER, self._for_owner_only(method))
 
-    def _identify(self, method: str, context: Context) -> Caller:
-        """Identify the caller by bearer token or certificate or, if neither is configured, by whether it is local. Raises NotIdentified."""
+    def _identify(self, method: str, context: Context) -> Caller | None:
+        """Identify the caller by bearer token or certificate, or return None if `_look_up` must. Raises NotIdentified."""
         if self._tokens is not None and (authorization := self._header_of(context)):
             found = self._tokens.caller(authorization)
             if found is not None:
@@ -261,7 +288,7 @@ class Guard(WrappingInterceptor):
             if self._config.is_checked(authorization):
                 raise self._deny_unidentified(method, "unknown token", context)
         if not self._authenticates:
-            return _OPERATOR if self._config.is_insecure or is_local_peer(context.peer(), self._config.host_addresses) else _CLIENT
+            return _OPERATOR if self._config.is_insecure else self._remembered(context)
         if not self._config.has_certificates:
             raise self._deny_unidentified(method, "nobody", context)
         names = self._names_of(context)

@@ -3,9 +3,10 @@
 - Over TLS, a token or certificate identifies the caller.
 - In plaintext with tokens or `--require-keys`, a token or key is required. It is accepted only from this machine: a network exposes it.
 - In plaintext with only certificates configured, every request is denied.
-- Without authentication, local callers are operators and others are clients. A request that was proxied, or addressed to a host name,
-  counts as remote. With `--owner-only`, only this process's user is let in.
-- With `--insecure`, remote callers are operators too, unless they use a public DNS name, as a DNS-rebinding page does.
+- Without authentication, this process's user is an operator, unless the request was proxied or addressed to a host name. So are the
+  containers of a trusted network and, with `--insecure`, all callers. Others are clients, or with `--owner-only` get nothing.
+- A request for a public DNS name, as from a DNS-rebinding page, needs a credential.
+- The token of the sign-in link makes its holder an operator.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from roost.service.auth.owner import is_owners_peer
 from roost.service.auth.roles import Role, roles_for
 
 CERTIFICATE: Final = "roost.certificate"  # WSGI environment key, set only over TLS: the client's certificate, or an empty dict
+OWNER: Final = "owner"  # the name of whoever has followed the sign-in link
 
 
 class HttpCaller(NamedTuple):
@@ -61,6 +63,8 @@ class HttpGuard:
 
     def identify(self, request: HttpCaller) -> Caller:
         """Identify the caller. Raises NotIdentified, NotAllowed."""
+        if self._config.sign_in_token is not None and self._config.sign_in_token.is_in(request.authorization):
+            return Caller(Role.OPERATOR, OWNER, request.address)
         has_token = self._config.tokens is not None or self._config.is_checked(request.authorization)
         is_anonymous = not (has_token and request.authorization) and not (self._config.has_certificates and request.names is not None)
         if self._config.requires_keys and is_anonymous:
@@ -73,10 +77,7 @@ class HttpGuard:
                     "a browser",
                     "read this in plain text when only certificates are accepted: start the server with --metrics-tls or --tokens",
                 )
-            if self._config.is_owner_only and not (request.is_local and is_owners_peer(request.peer, request.server_port)):
-                raise NotAllowed("another user or machine", "open this console: sign in to a gateway's console with a key")
-            is_trusted = self._config.is_insecure and not is_public_name(request.host)
-            return Caller(Role.OPERATOR if is_trusted or request.is_local else Role.CLIENT, address=request.address)
+            return Caller(self._anonymous_role(request), address=request.address)
         if not request.is_local:
             raise NotAllowed(
                 "a browser",
@@ -86,6 +87,16 @@ class HttpGuard:
         if found is None:
             raise NotIdentified
         return found._replace(address=request.address)
+
+    def _anonymous_role(self, request: HttpCaller) -> Role:
+        """Return the role of a caller that needs no credential. Raises NotAllowed."""
+        if is_public_name(request.host):
+            raise NotAllowed("a browser without a key", "open the console by a public DNS name: use the machine's address or localhost")
+        if self._config.trusts_address(request.address) or (request.is_local and is_owners_peer(request.peer, request.server_port)):
+            return Role.OPERATOR
+        if self._config.is_owner_only:
+            raise NotAllowed("another user or machine", "open this console: use a gateway's console instead")
+        return Role.CLIENT
 
     def _identify_over_tls(self, request: HttpCaller) -> Caller:
         if self._tokens is not None and self._config.is_checked(request.authorization):

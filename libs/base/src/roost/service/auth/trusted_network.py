@@ -1,7 +1,7 @@
-"""Admit only the containers of one Docker network to a service that does not authenticate its callers.
+"""Trust the containers of one Docker network, in a service that has no certificates or tokens.
 
-A worker or coordinator also joins the network of the user's own containers, so that it can call a model server or a database there.
-Calls in the other direction would bypass the gateway's keys, so their source address is checked.
+A worker or coordinator also joins the network of the user's own containers, and the host reaches its published ports. Neither kind of
+caller may manage it, so the source address tells them from the cluster's own containers.
 """
 
 from __future__ import annotations
@@ -12,37 +12,25 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Final
-from urllib.parse import unquote
 
-from roost.cluster.errors import NotAllowed
-from roost.service.auth.docker_host import containers_can_pose_as_host, read_routes
-from roost.service.auth.roles import OPEN_TO_ALL
+from roost.service.auth.docker_host import read_routes
 from roost.service.process.startup import CannotStart
-from roost.service.rpc.interceptors import Behaviour, Context, WrappingInterceptor
-from roost.service.telemetry.logs import Logger
 
 NETWORK_VARIABLE: Final = "ROOST_TRUSTED_NETWORK"  # the name of a Docker network
-_HINT: Final = (
-    "call this port while keys are required: call the gateway with a key, or run `docker compose exec gateway roost ...`; "
-    "a container that you trust can join the network `cluster`"
-)
 
 
 @dataclass(frozen=True, slots=True)
 class TrustedNetwork:
-    """The source addresses that a service admits. Docker relays the host's calls to published ports from `routers`."""
+    """The source addresses of the cluster's containers. The calls of every account of the host arrive from `routers`."""
 
     subnet: ipaddress.IPv4Network
     routers: frozenset[str] = frozenset()
-    admits_host: bool = True
 
     def admits(self, source: str) -> bool:
         """Return whether a caller at the IP address `source` is trusted."""
         address = ipaddress.ip_address(source.partition("%")[0])
         address = getattr(address, "ipv4_mapped", None) or address
-        if str(address) in self.routers:
-            return self.admits_host
-        return address.is_loopback or address in self.subnet
+        return str(address) not in self.routers and (address.is_loopback or address in self.subnet)
 
 
 @cache
@@ -59,29 +47,5 @@ def find_trusted_network(name: str, root: Path = Path("/")) -> TrustedNetwork | 
     for route in routes:
         if not route.router and own_address in route.destination:
             routers = {str(route.destination[1]), *(each.router for each in routes if each.router)}
-            return TrustedNetwork(route.destination, frozenset(routers), admits_host=not containers_can_pose_as_host(root))
+            return TrustedNetwork(route.destination, frozenset(routers))
     raise CannotStart(problem)
-
-
-class NetworkFilter(WrappingInterceptor):
-    """Rejects gRPC calls from outside a trusted network, except health checks."""
-
-    def __init__(self, network: TrustedNetwork, log: Logger) -> None:
-        super().__init__()
-        self._network = network
-        self._log = log
-
-    def around(self, method: str, behaviour: Behaviour) -> Behaviour:
-        if method in OPEN_TO_ALL:
-            return behaviour
-
-        async def filtered(request: object, context: Context) -> object:
-            peer = context.peer()
-            host_and_port = unquote(peer.partition(":")[2])
-            source = host_and_port.rpartition(":")[0].strip("[]")
-            if not self._network.admits(source):
-                self._log.warning("call_refused", method=method, peer=peer, why=f"it is outside {self._network.subnet}")
-                raise NotAllowed("a caller outside the cluster's network", _HINT)
-            return await behaviour(request, context)
-
-        return filtered

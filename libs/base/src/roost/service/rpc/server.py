@@ -13,7 +13,6 @@ from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from roost.service.auth.guard import GRPCIO_CREDENTIALS, AccessConfig, CredentialSource, Guard
-from roost.service.auth.trusted_network import NetworkFilter
 from roost.service.process.addresses import check_free
 from roost.service.rpc.channels import MAX_MESSAGE_BYTES, MAX_REPORT_BYTES
 from roost.service.rpc.first_bytes import OnDialIn
@@ -120,12 +119,10 @@ async def rpc_server(  # noqa: PLR0913  # all are keyword-only options
         check_free(host, port)
     log = get_logger()
     access = AccessConfig() if access is None else access
-    filters = () if access.trusted_network is None else (NetworkFilter(access.trusted_network, log),)
     guard = Guard(access, log, is_plain=tls is None, credentials=_CREDENTIAL_SOURCES[front])
     chain = (
         MetricsInterceptor(metrics),
         ErrorInterceptor(log),
-        *filters,
         guard,
         *interceptors,
     )

@@ -1,8 +1,7 @@
 """Serve /metrics and the console from threads outside the event loop, optionally over TLS.
 
-If the process authenticates its callers, reading /metrics over TLS needs a token or certificate. Without TLS, no token is required, because
-it would travel in plaintext, unless the gateway requires keys. Per-tenant series are visible only to that tenant, to the operator (admin)
-and monitor roles, and with the scrape token.
+Where callers need a credential, so do readers of /metrics. Per-tenant series are visible only to that tenant, to the operator (admin) and
+monitor roles, and with the scrape token. That token grants nothing else, so it may travel in plaintext.
 """
 
 from __future__ import annotations
@@ -33,11 +32,10 @@ from roost.service.auth.guard import AccessConfig
 from roost.service.auth.host_header import is_public_name
 from roost.service.auth.http_guard import CERTIFICATE, HttpGuard
 from roost.service.auth.roles import Role
-from roost.service.auth.trusted_network import TrustedNetwork
+from roost.service.auth.token_file import TokenFile
 from roost.service.process.addresses import check_free, family_of, join
 from roost.service.process.startup import PortTaken
 from roost.service.rpc.server_tls import server_context
-from roost.service.telemetry.scrape_token import ScrapeToken
 from roost.service.tls import TlsFiles
 
 SCRAPE_TIMEOUT_S: Final = 10.0  # Prometheus gives up after 10 s by default; an idle connection must not keep a thread
@@ -46,10 +44,11 @@ WORKERS_PATH: Final = "/metrics/workers/"
 TENANT_LABEL: Final = "tenant"
 MODEL_LABEL: Final = "model"
 READS_ALL_TENANTS: Final = frozenset({Role.OPERATOR, Role.MONITOR})
+_SCRAPER: Final = Caller(Role.MONITOR, "scrape token")
 
 
 class MetricsEndpoint(NamedTuple):
-    """Where and how to serve metrics. With `tls` or required keys, `access` controls who may read; otherwise the port is open.
+    """Where and how to serve metrics. `access` controls who may read.
 
     The server binds the first free port of the `ports` ports starting at `port`, so that several processes can share a host. Port 0 means
     any free port. `token_file` has the scrape token.
@@ -61,6 +60,12 @@ class MetricsEndpoint(NamedTuple):
     access: AccessConfig = AccessConfig()
     ports: int = 1
     token_file: Path | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether anybody may read the series of no tenant. An owner-only service is open unless Prometheus has another way in."""
+        has_way_in = self.token_file is not None or self.access.trusted_network is not None
+        return not (self.access.authenticates or (self.access.is_owner_only and has_way_in))
 
 
 class MetricsServer:
@@ -104,11 +109,11 @@ def serve_metrics(
 ) -> Iterator[MetricsServer]:
     """Serve `registry` and `console` for the duration of the block. Raises PortTaken, or CannotStart for unreadable files.
 
-    `others` are the registries of this process's other services, which the caller may change meanwhile. A tenant sees none of them.
+    `others` are the registries of this process's other services, which the caller may change meanwhile.
     `workers` serves the paths below WORKERS_PATH, to those who may read all tenants' series.
     """
-    guard = HttpGuard(at.access) if at.access.authenticates or at.access.is_owner_only else None
-    token = None if at.token_file is None else ScrapeToken(at.token_file)
+    guard = HttpGuard(at.access)
+    token = None if at.token_file is None else TokenFile(at.token_file)
     context = None if at.tls is None else server_context(at.tls, alpn_protocol="http/1.1", requires_certificate=False)
 
     def application(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -116,19 +121,18 @@ def serve_metrics(
         if console is not None and (path == "/" or path.startswith("/console")):
             return console(environ, start_response)
         try:
-            reader, is_unrestricted = None, guard is None or (token is not None and token.is_in(environ.get("HTTP_AUTHORIZATION", "")))
-            if guard is not None and not is_unrestricted:
-                reader = _identify_reader(guard, environ, is_required=at.tls is not None or at.access.requires_keys)
+            has_token = token is not None and token.is_in(environ.get("HTTP_AUTHORIZATION", ""))
+            reader = _SCRAPER if has_token else _identify_reader(guard, environ, is_required=not at.is_open)
         except (NotIdentified, NotAllowed, DatabaseUnavailable) as error:
             status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
             return _reject(status, environ, start_response)
-        reads_all = is_unrestricted or (reader is not None and reader.role in READS_ALL_TENANTS)
         metrics: WSGIApplication
         if workers is not None and path.startswith(WORKERS_PATH):
-            metrics = workers if reads_all else _forbidden
+            metrics = workers if reader is not None and reader.role in READS_ALL_TENANTS else _forbidden
         else:
-            visible = _combined(registry, *others) if reads_all else visible_metrics(registry, reader, at.access.models_of(reader))
-            metrics = make_wsgi_app(visible)
+            sees_others = at.is_open or (reader is not None and reader.role in READS_ALL_TENANTS)
+            whole = _combined(registry, *others) if sees_others else registry
+            metrics = make_wsgi_app(visible_metrics(whole, reader, at.access.models_of(reader)))
         return _head(metrics, environ, start_response) if environ["REQUEST_METHOD"] == "HEAD" else metrics(environ, start_response)
 
     class Server(ThreadingMixIn, WSGIServer):
@@ -150,7 +154,7 @@ def serve_metrics(
             if not isinstance(sys.exc_info()[1], OSError):
                 super().handle_error(cast("socket.socket", request), client_address)
 
-    server = MetricsServer(_bind(at, _limited_to(at.access.trusted_network, application), Server))
+    server = MetricsServer(_bind(at, application, Server))
     try:
         yield server
     finally:
@@ -178,19 +182,6 @@ def _wrap_tls(context: ssl.SSLContext, connection: socket.socket) -> ssl.SSLSock
     return context.wrap_socket(connection, server_side=True)
 
 
-def _limited_to(network: TrustedNetwork | None, application: WSGIApplication) -> WSGIApplication:
-    """Reject requests from outside `network`, and those of a web page in the host's browser."""
-    if network is None:
-        return application
-
-    def limited(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        if network.admits(environ["REMOTE_ADDR"]) and not is_public_name(environ.get("HTTP_HOST", "")):
-            return application(environ, start_response)
-        return _forbidden(environ, start_response)
-
-    return limited
-
-
 def _forbidden(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
     return _reject("403 Forbidden", environ, start_response)
 
@@ -202,12 +193,16 @@ def _reject(status: str, environ: WSGIEnvironment, start_response: StartResponse
 
 
 def _identify_reader(guard: HttpGuard, environ: WSGIEnvironment, *, is_required: bool) -> Caller | None:
-    """Identify the reader of /metrics. On failure raise NotIdentified or NotAllowed if an identity `is_required`, else return None."""
+    """Identify the reader of /metrics. On failure raise NotIdentified or NotAllowed if an identity `is_required`, else return None.
+
+    A web page whose DNS name leads here always needs one. Prometheus may use such a name too, but it is no browser.
+    """
+    is_browser = "Gecko" in environ.get("HTTP_USER_AGENT", "") or "HTTP_ACCEPT_LANGUAGE" in environ
     try:
         reader = guard.identify(guard.caller_of(environ))
         guard.check(reader, READ_METHOD)
     except NotIdentified, NotAllowed:
-        if is_required:
+        if is_required or (is_browser and is_public_name(environ.get("HTTP_HOST", ""))):
             raise
         return None
     return reader

@@ -11,6 +11,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Coroutine
 from contextvars import Context as Variables
 from contextvars import copy_context
+from operator import attrgetter
 from typing import ClassVar, Final, NoReturn, cast
 
 import grpc
@@ -372,5 +373,7 @@ def _certificate_names(call: NativeCall) -> tuple[bytes, ...]:
 
 
 NATIVE_CREDENTIALS: Final = CredentialSource(
-    cast("Callable[[Context], bytes]", _authorization), cast("Callable[[Context], tuple[bytes, ...]]", _certificate_names)
+    cast("Callable[[Context], bytes]", _authorization),
+    cast("Callable[[Context], tuple[bytes, ...]]", _certificate_names),
+    attrgetter("connection"),
 )
