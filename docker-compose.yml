@@ -42,7 +42,6 @@ x-cli: &cli # for `docker compose exec SERVICE roost ...`
 x-worker-environment: &worker-environment
   <<: *cli
   ROOST_WORKER_COORDINATOR_HOST: coordinator
-  ROOST_WORKER_INSECURE: "true" # lets other workers fetch KV caches; see docs/operate/security.md
   ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-shared} # through a ledger on the models volume
   ROOST_WORKER_MODELS: &models ${ROOST_WORKER_MODELS:-${ROOST_CATALOGUE:-/etc/roost/models.toml}}
   ROOST_WORKER_MODEL_FOLDERS: /my-models${ROOST_WORKER_MODEL_FOLDERS:+:}${ROOST_WORKER_MODEL_FOLDERS:-}
@@ -74,7 +73,6 @@ x-sidecar: &sidecar
   volumes: [*folder]
 
 x-sidecar-environment: &sidecar-environment
-  ROOST_GOSSIP_INSECURE: "true" # trusts this private network and this machine; see docs/operate/security.md
   ROOST_GOSSIP_MODELS: ${ROOST_GOSSIP_MODELS:-${ROOST_CATALOGUE:-/etc/roost/models.toml}}
   ROOST_GOSSIP_SEEDS: sidecar-1:7946,sidecar-${ROOST_WORKERS:-3}:7946
 
@@ -99,7 +97,6 @@ services:
     ports: ["127.0.0.1:${ROOST_PORT:-9000}:9000", "127.0.0.1:${ROOST_CONSOLE_PORT:-9100}:9100"] # gRPC; web console and metrics
     environment:
       <<: *cli
-      ROOST_COORDINATOR_INSECURE: "true" # as for the sidecars
       ROOST_COORDINATOR_GATEWAY_CONSOLE: ${ROOST_COORDINATOR_GATEWAY_CONSOLE:-http://127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}/console/}
       ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-${ROOST_COORDINATOR_DATABASE:-/var/lib/roost/state/roost.db}} # or a postgresql:// URL
       ROOST_COORDINATOR_MODELS: ${ROOST_COORDINATOR_MODELS:-${ROOST_CATALOGUE:-/etc/roost/models.toml}}
@@ -158,8 +155,7 @@ services:
       - sh
       - -c
       - |
-        own=$$(hostname -I)
-        [ -z "$$ROOST_TRUSTED_NETWORK" ] || own=$$(getent ahostsv4 "$$(hostname).$$ROOST_TRUSTED_NETWORK")
+        own=$$(getent ahostsv4 "$$(hostname).$$ROOST_TRUSTED_NETWORK")
         exec python -m roost.worker --node-id "$${own%% *}" "$$@"
       - sh
     environment: *worker-environment
@@ -211,7 +207,7 @@ services:
     ports:
       - ${ROOST_LISTEN:-127.0.0.1}:${ROOST_HTTP_PORT:-8080}:${ROOST_HTTP_PORT:-8080}
       - ${ROOST_LISTEN:-127.0.0.1}:${ROOST_GRPC_PORT:-9080}:9080
-      - 127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}:9180 # keep this on loopback: the console trusts whatever Docker relays
+      - 127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}:9180 # keep this on loopback: it takes keys in plain text
     environment:
       <<: *cli
       ROOST_PUBLISHED_ON: ${ROOST_LISTEN:-127.0.0.1}
@@ -231,9 +227,8 @@ services:
     image: *gateway-image
     extends: *private
     entrypoint: [sh, /scripts/ready.sh]
-    environment: {<<: *cli, KEYS: *keys, CATALOGUE: *models, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT, ROOST_ALERTMANAGER_PORT, PROJECT: "${COMPOSE_PROJECT_NAME}"}
-    networks: [cluster, default] # to find Alertmanager on either
-    volumes: ["models:/var/lib/roost/models:ro", "./deploy:/deploy:ro", "notes:/notes:ro", *folder]
+    environment: {<<: *cli, KEYS: *keys, CATALOGUE: *models, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT, ROOST_ALERTMANAGER_PORT}
+    volumes: ["models:/var/lib/roost/models:ro", "./deploy:/deploy:ro", "notes:/notes:ro", "gateways:/gateways:ro", *folder]
     healthcheck: {<<: *check, test: [CMD, test, -e, /tmp/announced], interval: 15s} # `up --wait` returns after the message
     init: true
     depends_on:
@@ -304,6 +299,8 @@ services:
   grafana:
     <<: *third-party
     image: grafana/grafana:13.2.4
+    env_file: # with a password, this names no file
+      - {path: "deploy/docker/grafana-without-login${GRAFANA_ADMIN_PASSWORD:+.off}.env", required: false}
     environment:
       GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
@@ -315,7 +312,7 @@ services:
       GF_LOG_MODE: console
       GF_PLUGINS_DISABLE_PLUGINS: elasticsearch,grafana-postgresql-datasource,grafana-pyroscope-datasource,influxdb,jaeger,loki,mssql,mysql,opentsdb,stackdriver,tempo,zipkin
       GF_PLUGINS_PREINSTALL_DISABLED: "true" # or a read-only root loses the Prometheus plugin
-      GF_SECURITY_ADMIN_PASSWORD: ${GRAFANA_ADMIN_PASSWORD:-admin}
+      GF_SECURITY_ADMIN_PASSWORD: ${GRAFANA_ADMIN_PASSWORD:-}
       GF_SERVER_ENABLE_GZIP: "false"
     volumes:
       - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro
@@ -385,7 +382,7 @@ services:
 
 networks:
   default: {} # podman-compose does not add it
-  cluster: # used with keys. Docker resolves a name on the first network in lexical order, which must be this one.
+  cluster: # its containers trust each other. Docker resolves a name on the first network in lexical order, which must be this one.
     name: 0-${COMPOSE_PROJECT_NAME}-cluster
 
 volumes:

@@ -98,12 +98,9 @@ use_files_of_running_cluster() {
   export COMPOSE_FILE COMPOSE_PATH_SEPARATOR=,
 }
 
-# A service that requires keys rejects the containers of one that did not, and those of 0.5.0.
+# The services reject containers of 0.6.0 that are not on their private network.
 is_changing_networks() {
-  local is_wanted=false is_in_use=false
-  if docker compose config worker-1 | grep "ROOST_TRUSTED_NETWORK:" >/dev/null; then is_wanted=true; fi
-  if docker inspect "$(docker compose ps --quiet worker-1)" | grep "ROOST_TRUSTED_NETWORK=" >/dev/null; then is_in_use=true; fi
-  [ "$is_wanted" != "$is_in_use" ] && ! is_defined certificates
+  docker inspect "$(docker compose ps --quiet worker-1)" | grep "ROOST_WORKER_INSECURE=true" >/dev/null
 }
 
 [ -n "${COMPOSE_FILE:-}" ] || use_files_of_running_cluster

@@ -62,11 +62,8 @@ FALSE_WORDS = ("false", "0", "f", "n", "no", "off")
 
 NETWORKS = """\
 # The networks of each kind of service, with and without keys. Compose has no conditions, so roles.yml looks them up here.
-x-open: &open
-  extends: &image {file: images.yml, service: "image${ROOST_REGISTRY:+-from-registry}"}
-
 x-both: &both
-  extends: *image
+  extends: &image {file: images.yml, service: "image${ROOST_REGISTRY:+-from-registry}"}
   networks: [cluster, default]
   environment: &trusted
     ROOST_TRUSTED_NETWORK: 0-${COMPOSE_PROJECT_NAME}-cluster
@@ -75,6 +72,15 @@ x-private: &private
   extends: *image
   networks: [cluster]
   environment: *trusted
+
+x-open: &open # without keys, the host and the user's containers may also run requests past the gateway
+  extends: *image
+  networks: [cluster, default]
+  environment:
+    <<: *trusted
+    ROOST_COORDINATOR_OWNER_ONLY: "false"
+    ROOST_GOSSIP_OWNER_ONLY: "false"
+    ROOST_WORKER_OWNER_ONLY: "false"
 
 services:
 """

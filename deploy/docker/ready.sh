@@ -10,12 +10,15 @@ if [ "$host" = 0.0.0.0 ]; then
   host=127.0.0.1
   note=", and this machine's other addresses"
 fi
+console=$scheme://127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}/console/
+# Docker hides which of the host's accounts is calling, so only this link makes a browser an operator.
+if [ -n "${HAS_SIGN_IN_LINK-true}" ] && [ -r /gateways/console.token ]; then console="$console#token=$(cat /gateways/console.token)"; fi
 
 cat <<END
 Roost is ready.
   OpenAI API  $scheme://$host:${ROOST_HTTP_PORT:-8080}/v1$note
   gRPC        $host:${ROOST_GRPC_PORT:-9080}$note
-  Console     $scheme://127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}/console/
+  Console     $console
   Grafana     http://127.0.0.1:${ROOST_GRAFANA_PORT:-3000}
   Prometheus  http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}
   Models      docker compose exec gateway roost models
@@ -52,23 +55,10 @@ case $(echo "$KEYS" | tr '[:upper:]' '[:lower:]') in
   else
     echo "Warning: callers need a key, but this cluster has no database to make one in. See docs/deploy/compose.md."
   fi
-  if [ -z "${ROOST_TRUSTED_NETWORK:-}" ]; then # podman-compose does not follow nested `extends`
-    echo "Warning: containers that you add can bypass the keys, because this Compose tool set up no private network. Use Docker Compose."
-  fi
   ;;
 esac
 
-# `up` skips a profile that it is not given, so Alertmanager can miss the change of network that keys bring.
-alertmanager=${PROJECT:=roost}-alertmanager-1
-is_on() { getent hosts "$alertmanager.$1" >/dev/null; }
-if [ -n "${ROOST_TRUSTED_NETWORK:-}" ]; then
-  is_cut_off() { is_on "${PROJECT}_default" && ! is_on "$ROOST_TRUSTED_NETWORK"; }
-else
-  is_cut_off() { is_on "0-$PROJECT-cluster" && ! is_on "${PROJECT}_default"; }
-fi
-if is_cut_off; then
-  echo 'Warning: Alertmanager runs with older settings, and gets no alerts. Repeat your "up" command with --profile alert.'
-elif is_on "${ROOST_TRUSTED_NETWORK:-${PROJECT}_default}"; then
+if getent hosts alertmanager >/dev/null; then
   echo "Alertmanager is at http://127.0.0.1:${ROOST_ALERTMANAGER_PORT:-9093}"
 fi &
 

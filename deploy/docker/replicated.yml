@@ -14,7 +14,8 @@ x-hardened: &hardened
 x-etcd: &etcd
   <<: *hardened
   image: quay.io/coreos/etcd:v3.5.30
-  extends: {file: deploy/docker/choices/roles.yml, service: private}
+  extends: {file: deploy/docker/choices/roles.yml, service: client}
+  networks: [etcd]
   pull_policy: missing
   healthcheck:
     test: [CMD, etcdctl, endpoint, health]
@@ -44,13 +45,13 @@ x-coordinator: &coordinator
     - deploy/docker/settings/coordinator.env
     - {path: "deploy/docker/settings/${OTEL_EXPORTER_OTLP_ENDPOINT:+proxy}.env", required: false}
   environment: &coordinator-environment
-    ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/operate/security.md
     ROOST_COORDINATOR_ETCD: ${ROOST_COORDINATOR_ETCD:-etcd-1:2379,etcd-2:2379,etcd-3:2379}
     ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-${ROOST_COORDINATOR_DATABASE:-}} # a postgresql:// URL; without one, the API cannot add models or keys
     ROOST_COORDINATOR_MODELS: ${ROOST_COORDINATOR_MODELS:-${ROOST_CATALOGUE:-/etc/roost/models.toml}}
     ROOST_COORDINATOR_STATE_DIR: /var/lib/roost/state
     ROOST_COORDINATOR: &cluster roost://coordinator:9000,coordinator-2:9000,coordinator-3:9000/sidecar-1:7846
     ROOST_PEER_NETWORK: "true"
+  networks: [etcd]
   healthcheck: {interval: 30s}
   volumes_from: [coordinator] # the uploads, the folder of models and any catalogue
   depends_on: &etcd-first
@@ -98,6 +99,7 @@ services:
 
   coordinator:
     environment: *coordinator-environment
+    networks: [etcd]
     depends_on: *etcd-first
 
   coordinator-2:
@@ -158,6 +160,11 @@ services:
       - --log.level=warn
       - --web.cors.origin=none
       - --web.external-url=http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}
+
+networks:
+  etcd: # etcd has no authentication. Without an address of its own on this bridge, the host cannot reach it.
+    internal: true
+    driver_opts: {com.docker.network.bridge.inhibit_ipv4: "true"}
 
 volumes:
   etcd-1:

@@ -9,7 +9,6 @@ x-health-check: &shown # client credentials, also used by the health checks
 
 x-worker-environment: &worker-environment
   <<: *shown
-  ROOST_WORKER_INSECURE: "false"
   ROOST_WORKER_TLS_AUTHORITY: /certs/authority.pem
   ROOST_WORKER_TLS_CERTIFICATE: /certs/own.pem
   ROOST_WORKER_TLS_KEY: /certs/own.key
@@ -17,7 +16,6 @@ x-worker-environment: &worker-environment
 
 x-sidecar-environment: &sidecar-environment
   <<: *shown
-  ROOST_GOSSIP_INSECURE: "false"
   ROOST_GOSSIP_KEY_FILE: /certs/gossip.keys
   ROOST_GOSSIP_TLS_AUTHORITY: /certs/authority.pem
   ROOST_GOSSIP_TLS_CERTIFICATE: /certs/own.pem
@@ -79,7 +77,6 @@ services:
   coordinator:
     environment:
       <<: *shown
-      ROOST_COORDINATOR_INSECURE: "false"
       ROOST_COORDINATOR_TLS_AUTHORITY: /certs/authority.pem
       ROOST_COORDINATOR_TLS_CERTIFICATE: /certs/own.pem
       ROOST_COORDINATOR_TLS_KEY: /certs/own.key
@@ -157,7 +154,7 @@ services:
     depends_on: *when-certified
 
   ready:
-    environment: {<<: *shown, SCHEME: https, KEYS: "true"}
+    environment: {<<: *shown, SCHEME: https, KEYS: "true", HAS_SIGN_IN_LINK: ""}
     volumes: ["prometheus-certs:/certs:ro"] # the role `monitor` can only read
 
 volumes:

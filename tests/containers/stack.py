@@ -167,7 +167,6 @@ class Stack:
         self.compose("--profile", "*", "down", "--volumes", "--remove-orphans", "--timeout", "5")
         left = succeed("docker", "ps", "--all", "--filter", f"label=com.docker.compose.project={self.project}", "--format", "{{.Names}}")
         assert not left, f"still there: {left}"
-        run("docker", "network", "rm", f"0-{self.project}-cluster")  # `down` skips it once keys are off
         run("docker", "image", "rm", *(self.image(name) for name in BUILT_IMAGES))
 
     def logs(self) -> str:
@@ -193,6 +192,10 @@ class Stack:
     def roost(self, *arguments: str, deadline_s: float = COMMAND_DEADLINE_S) -> subprocess.CompletedProcess[str]:
         """The `roost` command on the host, against the published ports."""
         return run(ROOST, *arguments, deadline_s=deadline_s, environment=self.client_environment)
+
+    def manage(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """The `roost` command in the gateway's container, where it is an operator."""
+        return run("docker", "compose", "exec", "-T", "gateway", "roost", *arguments, environment=self.environment)
 
     def execute(self, *arguments: str, service: str = "gateway") -> str:
         """Stdout of the `roost` command in a container, which must succeed."""

@@ -6,8 +6,9 @@ import asyncio
 import json
 import math
 import re
+import subprocess
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
@@ -31,6 +32,17 @@ MAY_BE_EMPTY = {
     *("Problems", "Problems by worker", "Restarts"),
     *("Queued requests by place", "Queued requests by model", "Queued requests by tenant", "Interrupted responses"),
 }
+_DRAIN_EACH_LINE = """
+import asyncio, json, sys
+from roost.client import RoostClient
+async def drain(worker, resume):
+    async with RoostClient("coordinator:9000") as client:
+        await client.drain_worker(worker, grace_s=0.0, resume=resume)
+print("ready")
+for line in sys.stdin:
+    asyncio.run(drain(*json.loads(line)))
+    print("done")
+"""
 
 
 @dataclass(frozen=True)
@@ -81,6 +93,20 @@ def drain(worker: str, target: str, *, resume: bool = False, tls: TlsFiles | Non
             await client.drain_worker(worker, grace_s=0.0, resume=resume)
 
     asyncio.run(call())
+
+
+@contextmanager
+def drainer(stack: Stack) -> Iterator[Callable[[str, bool], None]]:
+    """Yield a function that does the same from the gateway's container. Its arguments are the worker, and whether to resume it."""
+    command = ["docker", "exec", "-i", stack.container("gateway"), "python", "-u", "-c", _DRAIN_EACH_LINE]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1) as process:
+        assert process.stdout.readline()
+
+        def call(worker: str, resume: bool) -> None:  # noqa: FBT001
+            print(json.dumps([worker, resume]), file=process.stdin)
+            assert process.stdout.readline()
+
+        yield call
 
 
 def request_unknown_model(stack: Stack) -> None:

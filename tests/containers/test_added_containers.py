@@ -15,7 +15,7 @@ import pytest
 from hang_timeout import HANG_TIMEOUT_S
 
 from tests.containers import outside_server
-from tests.containers.stack import HYBRID, STACK_DEADLINE_S, START_DEADLINE_S, WORKSPACE, Stack, eventually, run, succeed
+from tests.containers.stack import HYBRID, STACK_DEADLINE_S, WORKSPACE, Stack, eventually, run, succeed
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(STACK_DEADLINE_S), pytest.mark.xdist_group("stack")]
 
@@ -130,13 +130,17 @@ def neighbour_makes_key(stack: Stack, name: str) -> bool:
     return in_neighbour(stack, "roost", "api-keys", "create", name, "--role=operator", "--coordinator=coordinator:9000").returncode == 0
 
 
+def state_of(stack: Stack) -> dict:
+    return json.loads(stack.execute("state", "--json"))
+
+
 def log_of(stack: Stack, service: str) -> str:
     return stack.compose("logs", "--no-log-prefix", service)
 
 
 def test_settings_of_every_service_apply(stack: Stack, key: str) -> None:
     assert (complete(stack, "").status_code, complete(stack, key).status_code) == (401, 200)
-    assert stack.state().policy == "least-loaded"
+    assert state_of(stack)["policy"] == "least-loaded"
     assert all(json.loads(line) for line in log_of(stack, "sidecar-1").splitlines())
 
 
@@ -145,7 +149,6 @@ def test_the_start_names_the_device_and_the_lines_that_have_no_effect(stack: Sta
     assert all(word in message for word in ("CPU", "COMPOSE_FILE=docker-compose.nvidia.yml", "roost serve", "ROOST_WORKER_1_PORT"))
     assert message.count(" in .env ") == 2
     assert "secret" not in message
-    assert "--profile alert" not in message
 
 
 def test_downloads_use_the_proxy_and_nothing_else_does(stack: Stack, key: str) -> None:
@@ -178,8 +181,9 @@ def test_a_neighbour_reaches_no_published_port_and_no_address_of_the_cluster_net
     assert neighbours_statuses(stack, *published, f"{proxy}:9090/metrics") == [0, 0, 0]
 
 
-def test_the_host_and_prometheus_still_reach_every_service(stack: Stack) -> None:
-    assert stack.roost("api-keys", "create", "from-the-host").returncode == 0
+def test_prometheus_reaches_every_service_and_the_host_none_but_the_gateway(stack: Stack) -> None:
+    assert stack.roost("state").returncode != 0
+    assert from_host(stack, "ROOST_CONSOLE_PORT", "/metrics").status_code == 403
     eventually(lambda: stack.value('sum(up{job=~"roost-.+"})') == len(METRICS) or None, what="a scrape of every service")
 
 
@@ -191,48 +195,31 @@ def test_no_web_page_reads_the_monitors(stack: Stack, port: str) -> None:
     assert from_host(stack, port, path, host=f"rebound.example.test:{stack.port(port)}").status_code == 403
 
 
-def test_no_web_page_reads_the_coordinators_metrics(stack: Stack) -> None:
-    assert from_host(stack, "ROOST_CONSOLE_PORT", "/metrics").status_code == 200
-    assert from_host(stack, "ROOST_CONSOLE_PORT", "/metrics", host="rebound.example.test").status_code == 403
-
-
 def test_an_extra_worker_joins_under_the_name_that_prometheus_gives_it(stack: Stack) -> None:
     stack.compose("up", "--detach", "--no-deps", "--no-build", "--scale", "worker=1", "worker")
-    [name] = eventually(lambda: {each.state.node_id for each in stack.state().workers} - {"worker-1"} or None, what="the extra worker")
+    [name] = eventually(lambda: {each["node_id"] for each in state_of(stack)["workers"]} - {"worker-1"} or None, what="the extra worker")
     eventually(lambda: stack.value(f'up{{job="roost-worker", instance="{name}"}}') or None, what="a scrape of it")
     stack.compose("rm", "--stop", "--force", "worker")
 
 
 def test_where_containers_can_pose_as_the_host_it_needs_a_credential_too(stack: Stack, key: str) -> None:
     stack.compose("up", "--detach", "--no-build", "pretend-desktop")
-    succeed("docker", "restart", stack.container("coordinator"), stack.container("prometheus-proxy"))
+    succeed("docker", "restart", stack.container("prometheus-proxy"))
     stack.start()
-    assert stack.roost("api-keys", "create", "intruder").returncode != 0
-    assert stack.execute("api-keys", "create", "from-the-gateway")
-    assert from_host(stack, "ROOST_CONSOLE_PORT", "/metrics").status_code == 403
     token = stack.compose("exec", "-T", "gateway", "cat", "state/metrics.token").strip()
     statuses = [from_host(stack, "ROOST_PROMETHEUS_PORT", "/metrics", authorization=f"Bearer {each}").status_code for each in (key, token)]
     assert statuses == [401, 200]
     stack.compose("rm", "--stop", "--force", "pretend-desktop")
 
 
-def test_without_keys_a_neighbour_reaches_every_service(stack: Stack) -> None:
+def test_without_keys_a_neighbour_reaches_every_service_and_manages_none(stack: Stack) -> None:
     settings = Path(stack.environment["COMPOSE_ENV_FILES"])
     settings.write_text(SETTINGS.replace("REQUIRE_KEYS=true", "REQUIRE_KEYS=false"))
     stack.start()
-    assert neighbour_makes_key(stack, "trusted")
+    assert not neighbour_makes_key(stack, "intruder")
     assert neighbours_call(stack, "worker-1:8001", "/roost.v1.Worker/ListModels") == "OK"
     assert set(neighbours_statuses(stack, *METRICS, *CONSOLES, *MONITORS)) == {200}
     assert complete(stack, "").status_code == 200
-    who = [from_host(stack, "ROOST_CONSOLE_PORT", "/console/who", host=host).json() for host in ("localhost", "rebound.example.test")]
-    assert [each["role"] for each in who] == ["operator", "client"]
-
-
-@pytest.mark.parametrize(("before", "after"), [("false", "true"), ("true", "false")])
-def test_a_change_of_keys_without_its_profile_warns_that_alertmanager_is_cut_off(stack: Stack, before: str, after: str) -> None:
-    settings = Path(stack.environment["COMPOSE_ENV_FILES"])
-    settings.write_text(SETTINGS.replace("REQUIRE_KEYS=true", f"REQUIRE_KEYS={before}"))
-    stack.compose("up", "--detach", "--no-build", "alertmanager")
-    settings.write_text(SETTINGS.replace("REQUIRE_KEYS=true", f"REQUIRE_KEYS={after}"))
-    stack.compose("up", "--detach", "--no-build", deadline_s=START_DEADLINE_S, settings={"COMPOSE_PROFILES": ""})
-    eventually(lambda: "--profile alert" in log_of(stack, "ready") or None, what="the warning")
+    assert from_host(stack, "ROOST_CONSOLE_PORT", "/console/who").json()["role"] == "client"
+    for path in ("/console/who", "/metrics"):
+        assert from_host(stack, "ROOST_CONSOLE_PORT", path, **{"host": "rebound.example.test", "user-agent": "Gecko"}).status_code == 403

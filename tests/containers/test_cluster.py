@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import shutil
@@ -9,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+import grpc
 import pytest
 from example_cluster import needs
 from hang_timeout import HANG_TIMEOUT_S
@@ -25,7 +27,7 @@ from tests.containers.stack_client import (
     MODELS,
     OWN_MODEL,
     all_live,
-    drain,
+    drainer,
     generate,
     generate_through_gateway,
     has_numbers,
@@ -144,11 +146,22 @@ def test_the_error_for_an_unknown_model_says_how_to_list_the_models_from_the_hos
     assert FIRST_MODEL in stack.compose(*words)
 
 
-def test_only_the_host_manages_the_cluster_in_the_console(stack: Stack) -> None:
-    assert status_outside(stack, CONSOLE, KEYS) == 200
-    assert status_outside(stack, CONSOLE, KEYS, host="rebound.example") == 403
-    assert status_outside(stack, CONSOLE, KEYS, via="1.1 proxy") == 403
+def test_only_the_sign_in_link_manages_the_cluster_in_the_console(stack: Stack) -> None:
+    [token] = re.findall(r"/console/#token=(\S+)", stack.compose("logs", "ready"))
+    assert status_outside(stack, CONSOLE, KEYS, authorization=f"Bearer {token}") == 200
+    assert status_outside(stack, CONSOLE, KEYS) == 403
+    assert status_outside(stack, CONSOLE, KEYS, authorization="Bearer another") == 403
     assert status_inside(stack, "worker-1", 9180, KEYS) == 403
+    assert status_outside(stack, CONSOLE, "/console/who") == 200
+
+
+def test_the_hosts_accounts_manage_nothing_on_any_published_port(stack: Stack) -> None:
+    assert "NOT_ALLOWED" in stack.roost("api-keys", "create", "theirs", "--role=operator", "--json").stdout
+    for port in ("ROOST_PORT", "ROOST_SIDECAR_1_PORT"):
+        assert "NOT_ALLOWED" in stack.roost("load", MODEL, f"--coordinator=127.0.0.1:{stack.port(port)}", "--json").stdout
+    with grpc.insecure_channel(f"127.0.0.1:{stack.port('ROOST_WORKER_1_PORT')}") as channel, pytest.raises(grpc.RpcError) as raised:
+        channel.unary_unary("/roost.v1.Worker/UnloadModel")(b"", timeout=HANG_TIMEOUT_S)
+    assert raised.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
 def test_text_of_a_real_model_streams_to_the_host(stack: Stack) -> None:
@@ -196,14 +209,14 @@ def load_between_scrapes(stack: Stack) -> None:
     loads = f'sum(roost_model_load_seconds_count{{instance="{worker}", model="{model}"}})'
     eventually(lambda: stack.value(loads), what="the first load in Prometheus")
     for command in ("unload", "load"):
-        done = stack.roost(command, model, "--worker", worker)
+        done = stack.manage(command, model, "--worker", worker)
         assert done.returncode == 0, done.stderr
 
 
-def drain_actions(stack: Stack) -> tuple[Callable[[str], object], Callable[[str], object]]:
-    """Return the actions that take a worker's streams away and that let it accept new ones."""
-    target = stack.targets[0]
-    return (lambda worker: drain(worker, target)), (lambda worker: drain(worker, target, resume=True))
+def migrate(stack: Stack) -> bool | None:
+    """Drain a worker mid-stream, and let it accept streams again."""
+    with drainer(stack) as drain:
+        return fail_over(stack, lambda worker: drain(worker, resume=False), lambda worker: drain(worker, resume=True))
 
 
 def fail_over(stack: Stack, remove_worker: Callable[[str], object], restore_worker: Callable[[str], object]) -> bool | None:
@@ -228,8 +241,8 @@ def test_a_migrated_stream_resumes_from_the_previous_workers_kv_cache(stack: Sta
     by_state = 'sum(roost_migration_pause_seconds_count{by="state"})'
 
     def kv_cache_was_transferred() -> bool | None:
-        stack.roost("load", MODEL, "--replicas", "2", deadline_s=HANG_TIMEOUT_S)  # or the KV cache expires during the load
-        fail_over(stack, *drain_actions(stack))
+        stack.manage("load", MODEL, "--replicas", "2")  # or the KV cache expires during the load
+        migrate(stack)
         return (stack.value(by_state) or 0) > 0 or None
 
     eventually(kv_cache_was_transferred, what="a stream resumed from its KV cache")
@@ -249,21 +262,18 @@ def test_with_a_migration_a_crash_and_load_every_panel_and_rule_has_data_and_not
         rules.difference_update([rule for rule in rules if has_numbers(stack.query(rule))])
         return None if missing or rules else True
 
-    def migrates() -> bool | None:
-        return fail_over(stack, *drain_actions(stack))
-
     def survives_a_crash() -> bool | None:
         containers = {worker: stack.container(worker) for worker in WORKERS}
         return fail_over(stack, lambda worker: succeed("docker", "kill", containers[worker]), lambda worker: stack.compose("start", worker))
 
     def saves_a_conversation() -> bool | None:
         generate(stack, FIRST_MODEL, "The capital of France is Paris. " * 50, 1)
-        assert stack.roost("unload", FIRST_MODEL).returncode == 0
+        assert stack.manage("unload", FIRST_MODEL).returncode == 0
         all_have_data()
         return {"Prompt cache hit rate by model", "Saved conversations"}.isdisjoint(missing.values()) or None
 
     eventually(saves_a_conversation, what="a saved conversation")
-    eventually(migrates, what="a migrated stream")
+    eventually(lambda: migrate(stack), what="a migrated stream")
     eventually(survives_a_crash, what="a stream that survives a crash")
     with load_on(stack, rate=1):
         rejected = stack.roost("schedule", "--reserve", "oown")  # gives the rejections panel data
@@ -397,7 +407,7 @@ def test_containers_share_one_budget_and_a_killed_workers_part_returns(stack: St
     assert len({each.state.shared_ram_id for each in shared.state().workers}) == 1
 
     def load_on_the_first() -> bool | None:
-        return shared.roost("load", model, "--worker", "worker-1").returncode == 0 or None
+        return shared.manage("load", model, "--worker", "worker-1").returncode == 0 or None
 
     shared.execute("load", model, "--worker", "worker-2", "--pin")
     assert not load_on_the_first()
@@ -408,9 +418,10 @@ def test_containers_share_one_budget_and_a_killed_workers_part_returns(stack: St
 def test_one_worker_gets_the_whole_machine_and_an_opened_gateway_requires_keys(stack: Stack) -> None:
     opened = replace(stack, settings={**stack.settings, "ROOST_WORKERS": "1", "ROOST_WORKER_MEMORY": "", "ROOST_LISTEN": "0.0.0.0"})
     opened.start()
-    [worker] = opened.state().workers
+    assert opened.roost("state").returncode != 0, "the host cannot bypass the keys"
+    [worker] = json.loads(opened.execute("state", "--json"))["workers"]
     machine_bytes = int(succeed("docker", "info", "--format", "{{.MemTotal}}"))
-    assert worker.state.memory_capacity_bytes == pytest.approx(MEMORY_SHARE * machine_bytes, rel=0.01)
+    assert worker["memory_capacity_bytes"] == pytest.approx(MEMORY_SHARE * machine_bytes, rel=0.01)
 
     key = opened.execute("api-keys", "create", "admin", "--role", "operator").split()[0]
     for port, path in (("ROOST_HTTP_PORT", "/v1/models"), (CONSOLE, KEYS), (CONSOLE, "/metrics")):

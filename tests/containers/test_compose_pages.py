@@ -81,7 +81,7 @@ def clone(engine, models_archive, tmp_path_factory):
 
 def test_the_first_command_prints_the_message_that_the_guide_shows(clone):
     (_, command), (_, message) = blocks_of(GUIDE)[:2]
-    lines = [line for line in clone.with_own_ports(message).splitlines() if "Grafana" not in line]
+    lines = [line.removesuffix("TOKEN") for line in clone.with_own_ports(message).splitlines() if "Grafana" not in line]
     log = clone.folder.parent / f"{clone.stack.project}.log"
     with log.open("wb") as output:
         up = subprocess.Popen(

@@ -93,26 +93,34 @@ def test_builds_get_the_proxy_and_unset_variables_are_not_passed_on_as_empty(tmp
     ],
 )
 @pytest.mark.parametrize("spec", [HYBRID, GOSSIP, REPLICATED, NVIDIA], ids=lambda spec: spec.file)
-def test_with_keys_every_server_checks_its_callers_or_is_out_of_reach(
+def test_every_server_checks_its_callers_or_is_out_of_reach(
     tmp_path: Path, spec: StackSpec, settings: dict[str, str], *, has_keys: bool
 ) -> None:
     services = services_with(tmp_path, spec, settings)
     assert (services["gateway"]["environment"]["ROOST_GATEWAY_REQUIRE_KEYS"].lower() in {"true", "1"}) == has_keys
     for name in named(services, "|".join(SERVICES.values())):
-        assert bool(services[name]["environment"].get("ROOST_TRUSTED_NETWORK")) == has_keys, name
-    for name in named(services, r"etcd-\d|(prometheus|grafana|alertmanager)(-proxy)?"):
-        assert set(services[name]["networks"]) == {"cluster" if has_keys else "default"}, name
+        environment = services[name]["environment"]
+        assert environment["ROOST_TRUSTED_NETWORK"], name
+        assert not any(variable.endswith("_INSECURE") and value for variable, value in environment.items()), name
+        assert any(variable.endswith("_OWNER_ONLY") for variable in environment) != has_keys, name
+    for name in named(services, "(prometheus|grafana|alertmanager)(-proxy)?"):
+        assert set(services[name]["networks"]) == ({"cluster"} if has_keys else {"cluster", "default"}), name
+    for name in named(services, r"etcd-\d"):
+        assert set(services[name]["networks"]) == {"etcd"}, name
+
+
+@pytest.mark.parametrize("password", ["", "chosen"])
+def test_grafana_takes_no_password_but_one_that_the_user_chose(tmp_path: Path, password: str) -> None:
+    environment = services_with(tmp_path, HYBRID, {"GRAFANA_ADMIN_PASSWORD": password})["grafana"]["environment"]
+    assert environment["GF_SECURITY_ADMIN_PASSWORD"] == password
+    for switch in ("GF_AUTH_DISABLE_LOGIN", "GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION"):
+        assert environment.get(switch) == (None if password else "true")
 
 
 @pytest.mark.parametrize("spec", [SECURE, INIT], ids=lambda spec: spec.file)
 def test_the_secure_clusters_monitors_are_always_out_of_reach(tmp_path: Path, spec: StackSpec) -> None:
     services = services_with(tmp_path, spec, {"ROOST_REQUIRE_KEYS": "false"})
     assert {network for name in ("prometheus", "grafana", "alertmanager") for network in services[name]["networks"]} == {"cluster"}
-
-
-def test_without_keys_an_override_may_still_choose_a_network_mode(tmp_path: Path) -> None:
-    (tmp_path / "override.yml").write_text("services: {worker-1: {network_mode: host, ports: !reset []}}")
-    assert services_with(tmp_path, HYBRID, {}, (str(tmp_path / "override.yml"),))["worker-1"]["network_mode"] == "host"
 
 
 def test_an_overrides_own_env_file_still_applies(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 import csv
 import subprocess
 from dataclasses import replace
+from functools import partial
 
 import httpx
 import pytest
@@ -28,16 +29,16 @@ def roost(stack, *arguments):
     return done.stdout
 
 
-def wait_for_usage(stack, requests):
+def wait_for_usage(run_command, requests):
     def has_all():
-        rows = csv.DictReader(roost(stack, "usage", "--key", "laptop", "--csv").splitlines())
+        rows = csv.DictReader(run_command("usage", "--key", "laptop", "--csv").splitlines())
         return [int(row["requests"]) for row in rows] == [requests] or None
 
     eventually(has_all, what=f"{requests} recorded requests")
 
 
 @pytest.mark.sweep(0)
-@pytest.mark.parametrize("release", ["35c4bdde", "564f949a"])
+@pytest.mark.parametrize("release", ["35c4bdde", "564f949a", "cf0d782a"])
 def test_keys_models_and_usage_outlive_the_upgrade_without_a_download(engine, tmp_path, release):
     archive = tmp_path / "release.tar"
     if run("git", "-C", str(WORKSPACE), "archive", "--output", str(archive), release).returncode:
@@ -55,13 +56,13 @@ def test_keys_models_and_usage_outlive_the_upgrade_without_a_download(engine, tm
         key = roost(former, "api-keys", "create", "laptop").split()[0]
         roost(former, "models", "add", "uploaded", "--cluster", "--source", str(write_tiny_gguf(tmp_path / "uploaded.gguf")))
         assert [status_of(former, model, key) for model in MODELS] == [200, 200]
-        wait_for_usage(former, 2)
+        wait_for_usage(partial(roost, former), 2)
         former.compose("down")
 
         current.build()
         current.start()
         assert [status_of(current, model, key) for model in MODELS] == [200, 200]
         assert status_of(current, FIRST_MODEL, "another") == 401
-        wait_for_usage(current, 4)
+        wait_for_usage(current.execute, 4)
     finally:
         current.remove()

@@ -77,7 +77,7 @@ def test_the_gateway_serves_the_users_folder_and_its_commands_say_what_gossip_la
 
 def test_operator_commands_reach_any_worker_through_any_sidecar(gossip_stack: Stack) -> None:
     for worker in WORKERS:
-        loaded = gossip_stack.roost("load", MODEL, "--worker", worker, "--coordinator", gossip_stack.targets[0])
+        loaded = gossip_stack.manage("load", MODEL, "--worker", worker, "--coordinator", "sidecar-1:7846")
         assert loaded.returncode == 0, loaded.stderr
 
 

@@ -30,6 +30,13 @@ def test_the_others_keep_serving_whichever_one_dies(replicated_stack: Stack, ser
     replicated_stack.compose("up", "--detach", "--wait", "--no-build", service)
 
 
+def test_the_hosts_accounts_cannot_reach_etcd(replicated_stack: Stack) -> None:
+    network = f"{replicated_stack.project}_etcd"
+    bridge = "br-" + succeed("docker", "network", "inspect", "--format", "{{.Id}}", network)[:12]
+    assert not succeed("ip", "-4", "route", "show", "dev", bridge)
+    assert replicated_stack.inspect("etcd-2", "{{range $name, $_ := .NetworkSettings.Networks}}{{$name}}{{end}}") == network
+
+
 @pytest.mark.sweep(0)
 def test_either_gateway_serves_the_users_model_at_the_same_port(replicated_stack: Stack) -> None:
     gateways = replicated_stack.compose("ps", "--quiet", "gateway").split()

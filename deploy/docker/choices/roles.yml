@@ -1,9 +1,9 @@
-# What each service extends. Without keys, all are only on the network `default`, as are the containers that a user adds.
+# What each service extends. The containers that a user adds are on the network `default`, and those on `cluster` trust each other.
 services:
   client: # stays on `default`
     extends: {file: images.yml, service: "image${ROOST_REGISTRY:+-from-registry}"}
 
-  member: # with keys, it is on both networks: it can call the user's containers, and checks its own callers
+  member: # on both networks: it can call the user's containers, and checks its own callers
     extends:
       file: networks.yml
       service: both.ROOST_REQUIRE_KEYS-must-be-true-or-false.is-${IS_SECURE_CLUSTER:-${ROOST_REQUIRE_KEYS:-${ROOST_GATEWAY_REQUIRE_KEYS:-${ROOST_LISTEN:+true}}}}

@@ -15,7 +15,8 @@ _REPLICATED: Final = "for several coordinators and gateways, set COMPOSE_FILE=do
 _OF_EVERY_SERVICE: Final = {
     "HOST": "to open the APIs to other machines, set ROOST_LISTEN",
     "METRICS_HOST": "metrics and consoles are published only on 127.0.0.1",
-    **dict.fromkeys(("INSECURE", "OWNER_ONLY"), "to limit who may call the cluster, set ROOST_REQUIRE_KEYS=true"),
+    "INSECURE": "to let a container of yours manage the cluster, give it `networks: [default, cluster]`",
+    "OWNER_ONLY": "to limit who may call the cluster, set ROOST_REQUIRE_KEYS=true",
     **dict.fromkeys(("METRICS_TLS", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY", "TOKENS", "TRUST_DOMAIN"), _SECURE),
 }
 _BY_PREFIX: Final = {
@@ -63,7 +64,7 @@ _BY_PREFIX: Final = {
         "MODELS_DIR": "downloads are in a Docker volume; for a folder of your own models, set ROOST_MODELS_FOLDER",
         "JOIN_TOKEN": "set ROOST_JOIN to the whole line that `roost join-token create` prints",
         "PUBLISHED_ON": "set ROOST_LISTEN",
-        "TRUSTED_NETWORK": "set ROOST_REQUIRE_KEYS",
+        "TRUSTED_NETWORK": "to trust a container of yours, give it `networks: [default, cluster]`",
     },
 }
 FIXED_SETTINGS: Final[Mapping[str, str]] = MappingProxyType(

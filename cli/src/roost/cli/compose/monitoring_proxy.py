@@ -43,6 +43,12 @@ def is_from_other_site(headers: Mapping[str, str]) -> bool:
     return has_other_origin or is_public_name(host)
 
 
+def needs_password(environment: Mapping[str, str]) -> bool:
+    """Return whether the monitors are closed to the user's containers, and those could reach them through the host. Blocks."""
+    requires_keys = environment.get("ROOST_COORDINATOR_OWNER_ONLY") != "false"  # see deploy/docker/choices/networks.yml
+    return requires_keys and containers_can_pose_as_host()
+
+
 def has_password(authorization: str, token_file: Path) -> bool:
     """Return whether an Authorization header has the file's token, as a bearer token or as the password of any user."""
     scheme, _, credential = authorization.partition(" ")
@@ -121,6 +127,4 @@ async def _run(address: str, token_file: Path | None) -> None:
 
 
 if __name__ == "__main__":
-    # The variable's own module would import gRPC, which triples this process's memory.
-    needs_password = bool(os.environ.get("ROOST_TRUSTED_NETWORK")) and containers_can_pose_as_host()
-    asyncio.run(_run(sys.argv[1], TOKEN_FILE if needs_password else None))
+    asyncio.run(_run(sys.argv[1], TOKEN_FILE if needs_password(os.environ) else None))

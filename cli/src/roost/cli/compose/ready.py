@@ -9,14 +9,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from roost.cli.compose.monitoring_proxy import needs_password
 from roost.cli.connection import connection_of
 from roost.cli.output.devices import COMPOSE_MAC_STEP, COMPOSE_NVIDIA_STEP, device_lines
 from roost.cli.output.unfit_models import unfit_model_lines
 from roost.client.client import RoostClient
 from roost.cluster.errors import RoostError
 from roost.cluster.worker_state import Liveness, WorkerState
-from roost.service.auth.docker_host import containers_can_pose_as_host
-from roost.service.auth.trusted_network import NETWORK_VARIABLE
 
 WAIT_S: Final = 60.0  # for a healthy worker's first report to reach a scheduler
 POLL_S: Final = 0.5
@@ -71,7 +70,7 @@ async def announce(environment: Mapping[str, str]) -> None:
 
 def main(environment: Mapping[str, str]) -> None:
     asyncio.run(announce(environment))
-    if environment.get(NETWORK_VARIABLE) and containers_can_pose_as_host():
+    if needs_password(environment):
         print(_PASSWORD_NOTE)
 
 
