@@ -195,7 +195,7 @@ async def test_a_stream_whose_worker_is_lost_resumes_elsewhere_from_its_last_tok
     (begun,), (resumed,) = first.requests, second.requests
     assert (begun.attempt, begun.HasField("seed"), begun.HasField("generated")) == (1, False, False)
     assert (resumed.attempt, resumed.seed, resumed.resume_policy) == (2, 7, worker_pb2.RESUME_POLICY_FAST)
-    assert resumed.generated == worker_pb2.Generated(ids=[100, 101], text="Hello,", tokens=2, fingerprint="engine=e")
+    assert resumed.generated == worker_pb2.Generated(ids=[100, 101], text="Hello,", tokens=2, fingerprint="engine=e", seed_was_chosen=True)
     assert begun.generation_id == resumed.generation_id
     assert len(begun.generation_id) == 16
 

@@ -114,6 +114,70 @@ REQUESTS = [
 ]
 
 
+SEEDED = {"max_tokens": 100, "temperature": 1.0, "seed": 7, "ignore_eos": True}
+
+
+async def generated_text(running, prompt, **fields):
+    request = GenerationRequest(model="m", max_tokens=100, temperature=1.0, seed=7, **prompt, **fields)
+    return [event async for event in running.runtime.generate(request) if isinstance(event, NumberedToken)]
+
+
+def joined(tokens):
+    return "".join(token.text for token in tokens)
+
+
+PROMPTS = [{"prompt": words(20)}, {"chat": Chat((ChatMessage("user", words(20)),))}]
+
+
+async def test_a_pause_does_not_change_what_a_seed_gives(tmp_path, short_segments):
+    requests = [(path, {"stream": stream}) for path in (CHAT, COMPLETIONS, NATIVE) for stream in (False, True)]
+    requests.append((CHAT, {"seed": -5}))
+
+    async def ask_all():
+        answers = [await post(running, path, **{**prompt_fields(path, words(20)), **SEEDED, **fields}) for path, fields in requests]
+        counted = [(text_of(results), completed.prompt_tokens, completed.completion_tokens) for results, completed in answers]
+        return counted, [joined(await generated_text(running, prompt)) for prompt in PROMPTS]
+
+    async with serving(tmp_path) as running:
+        wholes = await ask_all()
+        short_segments()
+        with capture_logs() as logs:
+            assert await ask_all() == wholes
+    assert len(events_named(logs, "response_paused")) >= len(requests)
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+async def test_a_seeded_stream_is_rerun_after_a_failover_and_continued_only_if_that_differs(tmp_path, short_segments, pauses):
+    async def forwarded(path, **resumed):
+        body = json.dumps({**prompt_fields(path, words(20)), **SEEDED, "stream": True}).encode()
+        request = GenerationRequest(model="m", http=HttpRequest(path, body, is_stream=True, can_continue=True), **resumed)
+        events = [event async for event in running.runtime.generate(request)]
+        chunks = [event for event in events if isinstance(event, HttpChunk)]
+        results = [data for chunk in chunks for _, data in split_events(chunk.body) if data is not None]
+        assert [chunk.status for chunk in chunks if chunk.status] == [200]
+        assert events[-1].completion_tokens == 100
+        return text_of(results), chunks[0].is_continuation
+
+    async with serving(tmp_path) as running:
+        wholes = {path: (await forwarded(path))[0] for path in (CHAT, COMPLETIONS)}
+        tokens = [await generated_text(running, prompt) for prompt in PROMPTS]
+        if pauses:
+            short_segments()
+        other = Generated(text=f" {words(50, 1)}", tokens=50)
+        for path, whole in wholes.items():
+            sent = Generated(text="".join(f" {word}" for word in whole.split()[:50]), tokens=50)
+            assert await forwarded(path, generated=sent) == (whole, False)
+            rest, is_continuation = await forwarded(path, generated=other)
+            assert (len(rest.split()), is_continuation) == (50, True)
+        for prompt, whole in zip(PROMPTS, tokens, strict=True):
+            sent = Generated(text=joined(whole[:50]), tokens=50)
+            assert await generated_text(running, prompt, generated=sent) == whole[50:]
+            assert joined(await generated_text(running, prompt, generated=replace(sent, seed_was_chosen=True))) != joined(whole[50:])
+            continued = await generated_text(running, prompt, generated=other)
+            assert [token.index for token in continued[:40]] == list(range(50, 90))
+            assert joined(continued) != joined(whole[50:])
+
+
 @pytest.mark.e2e
 @pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET])
 async def test_a_paused_response_is_the_one_that_was_not_paused(tmp_path, short_segments, kind, keys):

@@ -3,6 +3,8 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pytest
+
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.progress import RequestProgress
@@ -34,3 +36,22 @@ async def test_all_responses_share_one_bound(monkeypatch):
     assert max(sizes) < 1000
     assert held.size_bytes == 0
     assert [call.kwargs for call in runtime.set_must_finish.call_args_list] == [{"must_finish": True}]
+
+
+@pytest.mark.parametrize("prefers_rerun", [False, True])
+async def test_a_request_that_starts_again_after_each_stop_must_finish_even_if_it_has_sent_text(prefers_rerun):
+    held = held_output.HeldOutput(Mock(), lambda chunk: len(chunk.body))
+    http = HttpRequest("/v1/completions", b"{}", is_stream=True, can_continue=True)
+    request = GenerationRequest(model="m", http=http, is_background=True, generation_id=b"x" * 16)
+
+    async def events(progress):
+        for _ in range(2 * held_output.MIN_SENT_TOKENS):
+            progress.token(0.0)
+            yield HttpChunk(b"x", 1, True)
+
+    for _ in range(held_output.MAX_STOPS):
+        stream = SimpleNamespace(request=request, progress=RequestProgress(), is_holding=True, ended_by=None)
+        stream.progress.prefers_rerun = prefers_rerun
+        assert [each async for each in held.pass_on(events(stream.progress), stream)]
+        held.record_stop(request)
+    assert held.must_finish(request) == prefers_rerun

@@ -39,6 +39,7 @@ class HttpRequest:
     has_generate_defaults: bool = False  # see ForwardRequest in worker.proto
     server_priority: int = 0  # for a server that is known to read one, unless the body has its own
     tenant_priority: int | None = None  # on a worker: the priority within the limit of its tenant, if it has one
+    prefers_rerun: bool = False  # on a worker: see `stream_rules.prefers_rerun`
 
 
 @dataclass(slots=True)

@@ -88,6 +88,11 @@ class ChoicesRerun:
                 passed.append(write_event({**data, **self._sent.identity}))
         return b"".join(passed)
 
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the rerun has repeated all that the client has."""
+        return not self._matched
+
     def check_complete(self) -> None:
         if self._matched:
             raise Diverged
@@ -123,6 +128,28 @@ class ChoicesRerun:
         if any(key[0] == index for key in self._sent.fields):
             _delta(choice).pop("role", None)
         return is_new or "role" in _delta(choice)
+
+
+class HeldRerun:
+    """Holds back a rerun on its worker until it has repeated the plain `text` that the client has.
+
+    The gateway then gets a rerun that is sure to match. If the rerun differs, the worker can still continue from the text instead.
+    """
+
+    def __init__(self, text: str, *, is_chat: bool) -> None:
+        choice = {"delta": {"content": text}} if is_chat else {"text": text}
+        self._comparison = ChoicesRerun(SentChoices(write_event({"choices": [choice]})))
+        self._held: list[bytes] = []
+        self.is_holding = True
+
+    def release(self, events: bytes) -> bytes:
+        """Take the next events. Return all events so far once they have caught up, and until then b"". Raises Diverged."""
+        self._comparison.filter(events)
+        self._held.append(events)
+        if not self._comparison.has_caught_up:
+            return b""
+        held, self._held, self.is_holding = self._held, [], False
+        return b"".join(held)
 
 
 class ChoicesContinuation:

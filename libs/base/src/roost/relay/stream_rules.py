@@ -2,16 +2,17 @@
 
 A *continuation* appends the text already sent to the prompt, and is used only where it is known to be right: the request, the server and
 the output so far (plain text, without tool calls or reasoning) must all allow it. Any other stream can only be rerun from its start.
+So is one whose output a continuation would change (`prefers_rerun`). It is continued only if the rerun differs from what was sent.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from roost.cluster.model_spec import LLAMA_SERVER
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 
 
@@ -38,6 +39,10 @@ _STATELESS_FIELDS: Final = frozenset(
 # A continuation must rewrite these or, for `stop`, check them with `continues_at_stop_strings`.
 REWRITTEN_FIELDS: Final = frozenset({"max_completion_tokens", "max_tokens", "messages", "prompt", "stop"})
 
+RANDOM_SEEDS: Final = (None, -1, 2**32 - 1)  # with these, the server chooses one
+# vLLM counts only the output for the first two, and SGLang for all. llama.cpp counts the last tokens, whether of prompt or output.
+PENALTIES: Final = {"frequency_penalty": 0, "presence_penalty": 0, "repeat_penalty": 1, "repetition_penalty": 1}  # with neutral values
+
 _FAILURES: Final = frozenset(
     {"error", "abort", "aborted", "cancelled", "canceled", "timeout", "network_error", "insufficient_system_resource", "unload"}
 )
@@ -51,6 +56,16 @@ def is_failure(finish_reason: object) -> bool:
 def request_continues(fields: AbstractSet[str], last_role: str = "") -> bool:
     """Return whether a request that sets `fields` may be continued. A chat that ends with the assistant's message continues it already."""
     return fields <= _STATELESS_FIELDS and last_role != "assistant"
+
+
+def prefers_rerun(given: Callable[[str], object], engine: str) -> bool:
+    """Return whether a continuation would change a request's output. `given` returns a field's value, or None.
+
+    A continuation restarts the random numbers of a seed, and turns the output into prompt, which most servers do not penalize.
+    """
+    if given("seed") not in RANDOM_SEEDS and given("temperature") != 0:
+        return True
+    return engine in (COMMAND, OPENAI) and any(given(name) not in (None, neutral) for name, neutral in PENALTIES.items())
 
 
 def server_continues(continues: Continues, route: Route) -> bool:

@@ -522,6 +522,7 @@ class Generated(_message.Message):
     APPROXIMATE_BECAUSE_FIELD_NUMBER: _builtins.int
     HANDED_OVER_S_FIELD_NUMBER: _builtins.int
     HANDED_OVER_BY_FIELD_NUMBER: _builtins.int
+    SEED_WAS_CHOSEN_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     """Text of the tokens received, at most 8 MiB. Required if there are no ids, or if the resuming engine has another vocabulary."""
     tokens: _builtins.int
@@ -540,6 +541,10 @@ class Generated(_message.Message):
     """The worker that migrated the generation, from which its KV cache is fetched if possible. generation_id must be unchanged. Empty: repeat
     the prefill.
     """
+    seed_was_chosen: _builtins.bool
+    """The request's `seed` is the one that the first worker chose. False: it is the caller's own, so the output is reproduced exactly where
+    the engine can, whatever the resume policy.
+    """
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ids of the tokens received, in order, at most max_tokens. Empty if the engine gave no ids (-1)."""
@@ -556,10 +561,11 @@ class Generated(_message.Message):
         approximate_because: _builtins.str = ...,
         handed_over_s: _builtins.float | None = ...,
         handed_over_by: _builtins.str = ...,
+        seed_was_chosen: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_handed_over_s", b"_handed_over_s", "handed_over_s", b"handed_over_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handed_over_s", b"_handed_over_s", "approximate_because", b"approximate_because", "exactness", b"exactness", "fingerprint", b"fingerprint", "handed_over_by", b"handed_over_by", "handed_over_s", b"handed_over_s", "ids", b"ids", "resumes", b"resumes", "text", b"text", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handed_over_s", b"_handed_over_s", "approximate_because", b"approximate_because", "exactness", b"exactness", "fingerprint", b"fingerprint", "handed_over_by", b"handed_over_by", "handed_over_s", b"handed_over_s", "ids", b"ids", "resumes", b"resumes", "seed_was_chosen", b"seed_was_chosen", "text", b"text", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__handed_over_s: _TypeAlias = _typing.Literal["handed_over_s"]  # noqa: Y015
     _WhichOneofArgType__handed_over_s: _TypeAlias = _typing.Literal["_handed_over_s", b"_handed_over_s"]  # noqa: Y015

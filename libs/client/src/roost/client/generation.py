@@ -182,6 +182,7 @@ class GenerationRun:
         forward: Forward | None = None,
     ) -> None:
         self._forward = forward
+        self._is_seed_chosen = False  # by a worker, and not by the caller
         self._flow = flow
         self._start_schedule = start_schedule
         self._channels = channels
@@ -257,7 +258,8 @@ class GenerationRun:
                 return pending
             case CallWorker(decision):
                 self.decision = decision
-                _write_attempt(request, effect)
+                self._is_seed_chosen |= effect.seed is not None and not request.HasField("seed")
+                _write_attempt(request, effect, is_seed_chosen=self._is_seed_chosen)
                 wire = request if self._forward is None else self._forward.to_wire(request)
                 return WorkerCall(self._flow, self._channels, effect, wire).events()
             case Fail(error):
@@ -276,7 +278,7 @@ class GenerationRun:
         return self._flow.handle_timer(now)
 
 
-def _write_attempt(request: worker_pb2.GenerateRequest, call: CallWorker[Decision]) -> None:
+def _write_attempt(request: worker_pb2.GenerateRequest, call: CallWorker[Decision], *, is_seed_chosen: bool) -> None:
     """Update `request` for this attempt: add the scheduler's routing decision and any earlier output that the worker must continue."""
     decision = call.decision
     request.request_id, request.decision_id = decision.request_id, decision.decision_id
@@ -292,3 +294,4 @@ def _write_attempt(request: worker_pb2.GenerateRequest, call: CallWorker[Decisio
         request.seed = call.seed
     if call.resume_state is not None:
         request.generated.CopyFrom(resume_state_to_wire(call.resume_state))
+        request.generated.seed_was_chosen = is_seed_chosen

@@ -9,13 +9,17 @@ import pytest
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField, NoCapacity
 from roost.cluster.model_spec import ModelSpec
+from roost.relay.messages import HttpRequest
 from roost.service.errors import retry_after_s
 from roost.worker.engines.interface import GeneratedToken, Resume, Sampling
 from roost.worker.engines.openai.engine import OpenAIEngine
+from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.requests.generation import GenerationRequest
 
 PIECES = ["one", " two", " three", " four"]
 QUESTION = (ChatMessage("user", "Count."),)
 SENT = Resume(2, text="one two")
+SAMPLING = Sampling(8, temperature=1.0, seed=5)
 TOOL_CALL = {"tool_calls": [{"index": 0, "id": "a", "function": {"name": "pay", "arguments": "{}"}}]}
 
 
@@ -57,11 +61,11 @@ def server():
         server.shutdown()
 
 
-async def generate(server, prompt, resume):
+async def generate(server, prompt, resume, sampling=SAMPLING):
     engine = OpenAIEngine(environment={})
     try:
         model = await engine.load(ModelSpec("m", "openai", f"http://127.0.0.1:{server.server_port}/v1#m"))
-        events = [event async for event in model.generate(prompt, Sampling(8, temperature=1.0, seed=5), resume)]
+        events = [event async for event in model.generate(prompt, sampling, resume)]
     finally:
         await engine.close()
     return "".join(event.text for event in events if isinstance(event, GeneratedToken)), events[-1]
@@ -86,6 +90,37 @@ async def test_a_resumed_stream_has_the_text_and_usage_of_an_undisturbed_one(ser
     assert SENT.text + rest == whole == "one two three four"
     assert (finished.prompt_tokens, finished.completion_tokens) == (7, 4)
     assert (server.bodies[0] == server.bodies[1]) == is_rerun
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_rerun"),
+    [
+        ({"temperature": 1.0, "seed": 5}, True),
+        ({"temperature": 0.0, "frequency_penalty": 0.5}, True),
+        ({"temperature": 1.0, "presence_penalty": 0.5}, True),
+        ({"temperature": 0.0, "seed": 5}, False),
+        ({"temperature": 1.0, "presence_penalty": 0.0}, False),
+    ],
+    ids=str,
+)
+async def test_a_seed_or_a_penalty_that_a_continuation_would_lose_has_the_request_rerun(server, fields, is_rerun):
+    server.owner = "vllm"
+    spec = ModelSpec("m", "openai", f"http://127.0.0.1:{server.server_port}/v1#m")
+    sampling = GenerationRequest("m", "Count.", max_tokens=8, **fields).sampling_for(spec)
+    assert (await generate(server, Chat(QUESTION), SENT, sampling))[0] == " three four"
+
+    body = json.dumps({"messages": [{"role": "user", "content": "Count."}], "stream": True, **fields}).encode()
+    http = HttpRequest("/v1/chat/completions", body, is_stream=True, can_continue=True)
+    engine = OpenAIEngine(environment={})
+    try:
+        model = await engine.load(spec)
+        for resume in (None, SENT):
+            assert [event async for event in model.forward(UpstreamBody(http, "m", spec, generation_id=b"x" * 16), "", resume)]
+    finally:
+        await engine.close()
+    generated, first, second = server.bodies
+    assert ("continue_final_message" not in generated, first == second) == (is_rerun, is_rerun)
+    assert "seed" in first or not is_rerun  # or it would not repeat itself
 
 
 async def test_a_rerun_may_split_the_text_differently(server):

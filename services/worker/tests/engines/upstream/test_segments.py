@@ -17,9 +17,9 @@ CALL = {"tool_calls": [{"index": 0, "id": "a", "type": "function", "function": {
 ARGUMENTS = {"tool_calls": [{"index": 0, "function": {"arguments": "}"}}]}
 
 
-def response_to(**fields):
+def response_to(*, prefers_rerun=False, **fields):
     body = GenerationBody("/v1/chat/completions", json.dumps({"messages": [USER], "stream": True, **fields}).encode())
-    return SegmentedResponse(body, 7, can_continue=body.can_continue(resumes_grammars=True), is_read_live=True)
+    return SegmentedResponse(body, 7, can_continue=body.can_continue(resumes_grammars=True), is_read_live=True, prefers_rerun=prefers_rerun)
 
 
 def space_of(limit, *, has_call_space=False, can_go_on=True):
@@ -84,6 +84,19 @@ def test_a_rerun_that_differs_ends_the_response_where_it_was_paused():
     rest = [data for _, data in split_events(passed) if data is not None]
     assert "".join(delta.get("content") or "" for delta in deltas_of(first + rest)) == "abc"
     assert (rest[-1]["choices"][0]["finish_reason"], passed.endswith(DONE), response.is_paused) == ("length", True, False)
+
+
+def test_a_seeded_response_is_rerun_and_continued_only_if_the_rerun_differs():
+    response = response_to(prefers_rerun=True, seed=5, max_tokens=50)
+    run_segment(response, 3, [{"content": letter} for letter in "abc"], "length")
+    request, second = run_segment(response, 5, [{"content": letter} for letter in "abcde"], "length")
+    assert (request["messages"], request["seed"], deltas_of(second)) == ([USER], 5, [{"content": "c"}, {"content": "d"}])
+
+    response.begin(space_of(9))
+    passed = response.feed(event(OPENING) + event({"content": "a"}) + event({"content": "x"}), is_end=False)
+    assert (passed, response.is_paused, response.broken, response.tokens_left) == (b"", True, None, 46)
+    request, last = run_segment(response, 9, [{"content": "y"}], "stop")
+    assert (request["messages"], deltas_of(last)) == ([USER, {"role": "assistant", "content": "abcd"}], [{"content": "y"}, {}])
 
 
 def test_a_continuation_that_the_server_rejects_is_rerun():

@@ -80,13 +80,14 @@ class Sampling(SamplingParams):
     """The sampling parameters of one generation, with all defaults filled in.
 
     `request_id` is passed to a remote server for its logs. `max_tokens_is_explicit` is false if `max_tokens` was left unset and defaulted
-    to the model's limit.
+    to the model's limit. `prefers_rerun` is as in `stream_rules`.
     """
 
     max_tokens: int
     request_id: str = field(default="", compare=False)
     max_tokens_is_explicit: bool = True
     origin: RequestOrigin = field(default=NO_ORIGIN, compare=False)
+    prefers_rerun: bool = field(default=False, compare=False)
 
     @property
     def has_penalties(self) -> bool:

@@ -37,11 +37,11 @@ class TokenReplay:
 NO_REPLAY: Final = TokenReplay()
 
 
-def choose_replay(resume: Resume | None, fingerprint: str) -> TokenReplay:
+def choose_replay(resume: Resume | None, fingerprint: str, *, is_seeded: bool = False) -> TokenReplay:
     """Decide how to rebuild a request's KV cache after a failover: token by token (exact) or in batches (faster).
 
     If the previous worker had different weights, its token ids are unusable and its output text is needed. Raises InvalidField if that text
-    is missing.
+    is missing. A request with its own seed (`is_seeded`) is replayed exactly, however long that takes.
     """
     if resume is None or resume.first_index == 0:
         return NO_REPLAY
@@ -55,7 +55,7 @@ def choose_replay(resume: Resume | None, fingerprint: str) -> TokenReplay:
     if differs:
         why = _describe_mismatch(resume, fingerprint, differs)
         return TokenReplay(ids=resume.ids, exactly_within_s=0.0, approximate_because=why)
-    within_s = math.inf if resume.policy is ResumePolicy.EXACT else FAST_REPLAY_S
+    within_s = math.inf if is_seeded or resume.policy is ResumePolicy.EXACT else FAST_REPLAY_S
     return TokenReplay(ids=resume.ids, exactly_within_s=within_s)
 
 

@@ -62,7 +62,7 @@ class Translation(ABC):
 
     @abstractmethod
     async def end(self) -> Sequence[GenerationEvent] | None:
-        """Return the events that remain after the call, or None to send the request again without an option that was rejected."""
+        """Return the events that remain after the call, or None to send the request again in another form."""
 
     @abstractmethod
     def finished(self) -> Finished:

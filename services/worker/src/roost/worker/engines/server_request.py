@@ -125,7 +125,9 @@ class ServerRequest:
         if self._response is None and http.path in GENERATING_PATHS:
             body = GenerationBody(http.path, http.body)
             can_continue = body.can_continue(resumes_grammars=Continues.CHATS in self._traits.continues)
-            self._response = SegmentedResponse(body, secrets.randbits(31), can_continue=can_continue, is_read_live=http.is_stream)
+            self._response = SegmentedResponse(
+                body, secrets.randbits(31), can_continue=can_continue, is_read_live=http.is_stream, prefers_rerun=http.prefers_rerun
+            )
             if resume is not None and body.is_chat:
                 self._response.is_failover = (begun_message(body.fields) or {}).get("content") == resume.text
         taken = await slots.take(text, origin, self._response or len(http.body))

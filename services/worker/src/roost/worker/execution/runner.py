@@ -189,6 +189,7 @@ class RequestRunner:
                 sampling = request.sampling_for(self._core.catalogue.get(request.model))
         if sampling.seed is None and sampling.temperature > 0:
             sampling = replace(sampling, seed=secrets.randbits(32))
+        progress.prefers_rerun = engine_input.prefers_rerun if isinstance(engine_input, UpstreamBody) else sampling.prefers_rerun
         step = step_of(engine_input)
         if step.offers_tools:
             progress.tool_calls = ToolCallFinder()
@@ -244,7 +245,7 @@ class RequestRunner:
             return request.engine_input
         if engine_kind(spec.engine).routes is None:
             raise NotServedHere(f"{spec.name} runs on the {spec.engine} engine, which has no HTTP server", "call Generate")
-        return UpstreamBody(request.http, request.model, spec, origin)
+        return UpstreamBody(request.http, request.model, spec, origin, generation_id=request.generation_id, attempt=request.attempt)
 
 
 def _input_bytes(request: GenerationRequest) -> int:

@@ -18,6 +18,7 @@ from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
+from roost.relay.stream_rules import prefers_rerun
 from roost.worker.core.reporting.outcomes import MAX_DECISION_ID
 from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy, Sampling, SamplingParams
 from roost.worker.engines.upstream.slots import RequestOrigin
@@ -156,7 +157,10 @@ class GenerationRequest:
         params = {name: getattr(self, name) for name in _SAMPLING_FIELDS}
         params.update(top_p=self.top_p or 1.0, repeat_penalty=self.repeat_penalty or 1.0)
         is_explicit = self.max_tokens > 0 or self.chat is None
-        return Sampling(max_tokens, self.request_id, is_explicit, self.origin_for(spec), **params)
+        stated = dict(params)
+        if self.generated.seed_was_chosen and "seed" not in spec.request_for(self.model).fields:
+            stated["seed"] = None
+        return Sampling(max_tokens, self.request_id, is_explicit, self.origin_for(spec), prefers_rerun(stated.get, spec.engine), **params)
 
 
 def _check_prompt(prompt: str) -> None:

@@ -29,6 +29,7 @@ class RequestProgress:
         self.is_plain_text = True  # false once a tool call or reasoning was sent: then no other worker can resume it
         self.tool_calls: ToolCallFinder | None = None  # set if the request offers tools
         self.can_continue = True  # see PrefillDone
+        self.prefers_rerun = False  # after a stop, it would start again
         self.is_rejected = False  # the model server rejected a forwarded request
         self.reason: FinishReason | None = None
         self._resumed_from = 0

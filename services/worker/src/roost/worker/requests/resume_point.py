@@ -31,6 +31,7 @@ class Generated:
     approximate_because: str = ""  # why the output may differ from an uninterrupted run
     handed_over_s: float | None = None  # seconds since the previous worker migrated the request; None if that worker failed
     handed_over_by: str = ""
+    seed_was_chosen: bool = False  # by the first worker, not by the caller
 
     def __post_init__(self) -> None:
         if len(self.ids) > MAX_TOKENS:

@@ -150,6 +150,7 @@ def generated_from_wire(wire: worker_pb2.Generated) -> Generated:
         approximate_because=(wire.approximate_because or UNKNOWN_REASON) if is_approximate else "",
         handed_over_s=wire.handed_over_s if wire.HasField("handed_over_s") else None,
         handed_over_by=wire.handed_over_by,
+        seed_was_chosen=wire.seed_was_chosen,
     )
 
 

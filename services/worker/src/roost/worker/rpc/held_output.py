@@ -85,6 +85,8 @@ class HeldOutput:
             self.size_bytes -= sum(size_bytes for _, size_bytes in held)
 
     def _record_progress(self, stream: Stoppable) -> None:
+        if stream.progress.prefers_rerun:  # a stop loses its work, even if the client has the text
+            return
         job = stream.progress.job
         if stream.progress.tokens_here > 1 and self._stops.pop(stream.request.generation_id, 0) and job is not None and job.must_finish:
             self._runtime.set_must_finish(job, must_finish=False)

@@ -15,13 +15,20 @@ from roost.cluster.values import table
 from roost.relay.json_fields import Fields, join_object, raw, split_object, value_of
 from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, WARNING_HEADER, Headers, HttpChunk, HttpRequest, header_of
 from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, DETOKENIZE, MESSAGES, TOKENIZE, ModelIn, Route, StreamFormat, Task
+from roost.relay.splice import Diverged, HeldRerun
 from roost.relay.stream_rules import server_continues
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, echoed_prompts
 from roost.worker.engines.forward.llama_suffix import MARKS_QUERY, marks_among, suffix_fields
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
 from roost.worker.engines.forward.schema_grammar import grammar_fields
-from roost.worker.engines.forward.server_quirks import counting_all_choices, quirk_fields, relay_for, tenant_priority_fields
+from roost.worker.engines.forward.server_quirks import (
+    counting_all_choices,
+    quirk_fields,
+    relay_for,
+    repeating_fields,
+    tenant_priority_fields,
+)
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Events, Finished, FinishReason, GenerationEvent, PrefillDone, Resume
 from roost.worker.engines.request_loop import PreparedCall, Translation, run_request
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume
@@ -83,6 +90,8 @@ class _Forwarded(Translation):
         if resume is not None and not (self._can_continue and resume.first_index < (request.max_tokens or math.inf)):
             resume = None
         super().__init__(request_id, resume)
+        self._earlier = resume  # `resume` is None while this output is rerun
+        self._prefers_rerun = request.prefers_rerun
         self._spec = spec
         self._client = client
         self._server = client.server
@@ -105,8 +114,11 @@ class _Forwarded(Translation):
             quirks = {**quirks, **await self._prompt_fields(quirks)}
         if self._spec.engine == LLAMA_SERVER:
             quirks = {**quirks, **await grammar_fields(request, quirks)}
-        self._has_sent = running.has_sent
         relay = parser if isinstance(parser, ResponseRelay) else await self._new_relay()
+        self._has_sent = running.has_sent and not relay.is_held
+        self.resume = self._earlier if relay.rerun is None else None
+        if self.resume is None:
+            quirks = {**quirks, **repeating_fields(request, traits.kind)}
         salt: Mapping[str, object] = {}
         if traits.kind.owns_cache:
             salt = salt_fields(route, request.origin.owner, lambda name: request.field(name, object), server.cache_scope)
@@ -114,6 +126,7 @@ class _Forwarded(Translation):
         sent = None if self.resume is None else (self.resume.text, self.resume.first_index)
         body = request.encode(server.model, fields, sent)
         outgoing = HttpRequest(http.path, body, request.headers, http.method, http.is_stream)
+        outgoing.prefers_rerun = request.prefers_rerun and self.resume is None
         return PreparedCall(route, outgoing, relay, self._slot_text(), request.origin)
 
     def _check_tools(self) -> None:
@@ -160,6 +173,8 @@ class _Forwarded(Translation):
         tokens = relay.events - self._counted_events
         self._counted_events = relay.events
         call.may_stall_midway = self._can_continue and relay.is_plain_text
+        if data and relay.rerun is not None and relay.rerun.is_holding:
+            data, tokens = self._released(relay.rerun, data), relay.events
         if not data:
             return ()
         if self._has_sent:
@@ -178,6 +193,13 @@ class _Forwarded(Translation):
             )
         return (chunk,) if self._has_started else (self._start_stream(), chunk)
 
+    def _released(self, rerun: HeldRerun, data: bytes) -> bytes:
+        try:
+            return rerun.release(data)
+        except Diverged:
+            self.is_stopped = True
+            return b""
+
     def _start_stream(self) -> PrefillDone:
         if not self._request.http.is_stream and self._request.route.stream is StreamFormat.OPENAI:
             raise NotServedHere(f"{self._server} streams even when not asked to", "call Generate")
@@ -192,6 +214,11 @@ class _Forwarded(Translation):
         return None if relay.is_over or relay.is_whole else len(self._request.http.body) // TOKEN_BYTES + relay.events
 
     async def end(self) -> Sequence[GenerationEvent] | None:
+        relay = self._call.parser
+        if relay.is_held and (self.is_stopped or (self._call.is_stream and relay.is_whole)):
+            get_logger().info("rerun_differs", model=self._spec.name, request_id=self.request_id)
+            self._prefers_rerun = self.is_stopped = False
+            return None
         rest = await self._final_chunks(self._request, self._call)
         is_rejected = bool(rest) and rest[0].status in (400, 422)
         return None if is_rejected and self._trial.should_retry(rest[0].body.decode(errors="replace")) else rest
@@ -206,6 +233,8 @@ class _Forwarded(Translation):
             relay.echoed = [await self._text_of(prompt) for prompt in echoed_prompts(request)]
         relay = counting_all_choices(request, relay, kind)
         relay.hides_usage = bool(self._trial.options)
+        if self._earlier is not None and self._prefers_rerun:
+            relay.rerun = HeldRerun(self._earlier.text, is_chat=request.route is CHAT)
         return relay
 
     async def _text_of(self, prompt: list[object]) -> str:

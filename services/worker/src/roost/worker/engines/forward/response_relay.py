@@ -12,6 +12,7 @@ from msgspec import Raw
 from roost.cluster.errors import InvalidField
 from roost.relay.json_fields import join_object, raw, split_object, value_of
 from roost.relay.routes import StreamFormat
+from roost.relay.splice import HeldRerun
 from roost.worker.engines.upstream.sse import Event, StreamParser
 
 
@@ -19,7 +20,7 @@ class ResponseRelay(StreamParser):
     """Parses one response, and replaces the server's name for the model with `model`.
 
     Set `hides_usage` if the worker has asked for a stream's token counts and the client has not. `request_fields` must be sent to the
-    server, so that its response has what this relay needs.
+    server, so that its response has what this relay needs. `rerun` is set if the response repeats one that another worker began.
     """
 
     def __init__(self, model: str, stream_format: StreamFormat) -> None:
@@ -28,6 +29,12 @@ class ResponseRelay(StreamParser):
         self.hides_usage = False
         self.is_estimate = False  # the token counts are this relay's, not the server's
         self.request_fields: Mapping[str, object] = {}
+        self.rerun: HeldRerun | None = None
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the response is a rerun that has not yet repeated what the client has."""
+        return self.rerun is not None and self.rerun.is_holding
 
     def joined_body(self) -> bytes | None:
         """Return the whole response, if this relay has asked for a stream and the client has not."""

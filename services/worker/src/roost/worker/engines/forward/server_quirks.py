@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Mapping
 from typing import Final
 
@@ -13,6 +14,7 @@ from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.llama_fields import chat_fields, completion_fields
 from roost.relay.priority import lowest_first_fields
 from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
+from roost.relay.stream_rules import RANDOM_SEEDS
 from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, LlamaNativeRelay
 from roost.worker.engines.forward.llama_embeddings import LlamaEmbeddingRelay
@@ -56,6 +58,17 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
     if route is COMPLETIONS:
         fields = completion_fields(lambda name: request.field(name, object))
         return {**fields, **_for_vllm_settings(request)} if request.http.has_generate_defaults else fields
+    return {}
+
+
+def repeating_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object]:
+    """Return the fields with which a rerun of the request repeats its first run."""
+    if not request.prefers_rerun:
+        return {}
+    if kind is ServerKind.LLAMA_CPP:  # it rounds a prompt differently if the first attempt has left that in the cache
+        return {"cache_prompt": False} if request.is_retry and request.given("seed") not in RANDOM_SEEDS else {}
+    if kind is ServerKind.VLLM and request.generation_id and request.http.can_continue and request.given("seed") in RANDOM_SEEDS:
+        return {"seed": zlib.crc32(request.generation_id)}  # the request has penalties, which only a rerun keeps
     return {}
 
 

@@ -88,7 +88,7 @@ class LlamaCppModel(GgufModel):
         _check_surrogates("prompt", text_of_prompt(prompt))
         if not (self._process.is_ready and self.is_open):
             raise self._process.failure()
-        replay = choose_replay(resume, self.fingerprint)
+        replay = choose_replay(resume, self.fingerprint, is_seeded=sampling.prefers_rerun)
         _check_surrogates("generated.text", replay.text)
         self._last_id += 1
         generation_id = self._last_id

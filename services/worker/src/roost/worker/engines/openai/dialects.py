@@ -36,6 +36,7 @@ class UpstreamRequest:
     sent_text: str = ""  # the output that the client already has
     approximate_because: str = ""  # why the rest may differ from an uninterrupted run
     can_continue: bool = True  # false if a failover must rerun the request from the start
+    is_rerun: bool = False  # it starts again by choice, and is continued only if its output differs
 
 
 class Dialect(Protocol):

@@ -83,7 +83,9 @@ class _Generation(ChunkParser):
         self.next_index = 0 if resume is None else resume.first_index
         self.prefill = Chunk()  # the last report of prefill progress
         self._resume = resume
-        self._sent_prefix = None if resume is None or request.can_continue or not self.next_index else SentPrefix(resume)
+        starts_again = request.is_rerun or not request.can_continue
+        self._sent_prefix = SentPrefix(resume) if resume is not None and starts_again and self.next_index else None
+        self.has_diverged = False  # the request must be continued instead
         max_tokens = sampling.max_tokens - (self.next_index if self._sent_prefix is None else 0)
         self.tokens = ResponseParser(model, replace(sampling, max_tokens=max_tokens), request.sent_text)
 
@@ -101,14 +103,25 @@ class _Generation(ChunkParser):
                 self.has_begun, request = True, self.request
                 uses_kv_cache = running.has_kv_cache and self.prefill.prefill_cached > self.prefill.prefill_total / 2
                 events.append(PrefillDone(0, request.approximate_because, uses_kv_cache, running.exporter, request.can_continue))
-            events += self._new_tokens(chunk)
+            try:
+                events += self._new_tokens(chunk)
+            except InvalidField:
+                if not self._may_continue_instead():
+                    raise
+                self.has_diverged = True
+                break
         return events
+
+    def _may_continue_instead(self) -> bool:
+        return self.request.is_rerun and self._resume is not None and self.next_index == self._resume.first_index
 
     def _new_tokens(self, chunk: Chunk) -> list[GeneratedToken]:
         """Return the tokens in this chunk, without those that the client already received before a failover."""
         tokens, sent = [] if self.tokens.is_over else self.tokens.take(chunk), self._sent_prefix
         tokens = tokens if sent is None else [new for token in tokens if (new := sent.strip(token)) is not None]
         self.next_index += len(tokens)
+        if sent is not None and self.tokens.is_over:
+            sent.check_complete()
         return tokens
 
     def finished(self) -> Finished:
@@ -117,10 +130,7 @@ class _Generation(ChunkParser):
         if finished.prompt_tokens < 0 and prefill.prefill_total:  # a stop string has ended the call before its usage came
             reuse = PromptReuse(prefill.prefill_cached, prefill.prefill_total - prefill.prefill_cached)
             finished = replace(finished, prompt_tokens=prefill.prefill_total, reuse=reuse)
-        if self._sent_prefix is None:
-            return usage_after_resume(finished, self._resume)
-        self._sent_prefix.check_complete()
-        return finished
+        return usage_after_resume(finished, self._resume) if self._sent_prefix is None else finished
 
 
 class Generator:
@@ -190,16 +200,30 @@ class _Generated(Translation):
         self._model = model
         self._prompt = prompt
         self._sampling = sampling
+        self._earlier = resume  # `resume` is None while this output is rerun
+        self._direct = request  # the request without a rerun by choice
+        if resume is not None and request.can_continue and sampling.prefers_rerun:
+            first = model.build_request(prompt, sampling, None)
+            # llama.cpp rounds a prompt differently if it finds that in its cache.
+            body = {**first.body, "cache_prompt": False} if model.traits.kind is ServerKind.LLAMA_CPP else first.body
+            request = replace(first, body=body, approximate_because=request.approximate_because, is_rerun=True)
+        self._use(request)
+
+    def _use(self, request: UpstreamRequest) -> None:
         self._request = request
-        self._trial = model.trial(request.route, request.body, sampling.origin.owner)
+        self._trial = self._model.trial(request.route, request.body, self._sampling.origin.owner)
+        self.resume = None if request.is_rerun else self._earlier
 
     async def prepare(self, running: ServerRequest, parser: StreamParser | None) -> PreparedCall:
+        if isinstance(parser, _Generation) and self._request.is_rerun and not parser.request.is_rerun:  # it differed before a pause
+            self._use(self._direct)
         model, request = self._model, self._request
-        self._run = parser if isinstance(parser, _Generation) else _Generation(model.client.name, request, self._sampling, self.resume)
+        self._run = parser if isinstance(parser, _Generation) else _Generation(model.client.name, request, self._sampling, self._earlier)
         text = b""
         if model.traits.slots is not None:
             text = _slot_text(request if self.resume is None else model.build_request(self._prompt, self._sampling, None))
         http = _http_request(request.route, self._trial, running)
+        http.prefers_rerun = self._sampling.prefers_rerun and self.resume is None
         if model.traits.kind is ServerKind.LLAMA_CPP and may_need_png(model.spec, http.body):
             http = replace(http, body=await _with_png(http.body))
         return PreparedCall(request.route, http, self._run, text, self._sampling.origin)
@@ -218,12 +242,12 @@ class _Generated(Translation):
 
     def take(self, data: bytes) -> Sequence[GenerationEvent]:  # noqa: ARG002 - the parser has kept its chunks
         events = self._run.take_events(self._model.client.now(), self._running)
-        self.is_stopped = self._run.tokens.is_over
+        self.is_stopped = self._run.tokens.is_over or self._run.has_diverged
         return events
 
     def tokens_to_export(self) -> int | None:
         run = self._run
-        return None if run.tokens.is_over or run.tokens.is_complete else run.prefill.prefill_total + run.next_index
+        return None if self.is_stopped or run.tokens.is_complete else run.prefill.prefill_total + run.next_index
 
     async def end(self) -> Sequence[GenerationEvent] | None:
         model, run = self._model, self._run
@@ -235,7 +259,12 @@ class _Generated(Translation):
             if run.broken:
                 raise EngineFailed(model.spec.name, f"the server reported an error with status {whole[0]}: {run.broken}")
         self._trial.succeeded()
-        events = run.take_events(model.client.now(), self._running, is_last=True)
+        events = [] if run.has_diverged else run.take_events(model.client.now(), self._running, is_last=True)
+        if run.has_diverged:
+            get_logger().info("rerun_differs", model=model.spec.name, request_id=self.request_id)
+            self.is_stopped = False
+            self._use(self._direct)
+            return None
         model.client.owner.record_success()
         return events
 

@@ -128,7 +128,7 @@ class SimulatedModel:
             prompt.refuse_all_but_text("simulated")
             prompt = "".join(f"{message.role}: {message.content}\n" for message in prompt.messages)
         prompt_tokens = self._checked_length(prompt)
-        replay = choose_replay(resume, self.fingerprint)
+        replay = choose_replay(resume, self.fingerprint, is_seeded=sampling.prefers_rerun)
         text = SimulatedText(self._spec.name, self._seed, prompt + replay.text, sampling)
         emitter = TokenEmitter(sampling.stop)
         if resume is not None:

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from roost.relay.json_fields import Fields, is_set, split_object, value_of
 from roost.relay.routes import CHAT, COMPLETIONS, INFILL, LLAMA_COMPLETION
+from roost.relay.stream_rules import RANDOM_SEEDS
 from roost.worker.engines.upstream.continuation import begun_message
 
 _ROUTES: Final = {route.path: route for route in (CHAT, COMPLETIONS, LLAMA_COMPLETION, INFILL)}
@@ -54,7 +55,7 @@ class GenerationBody:
     def seed(self) -> int | None:
         """The request's seed, or None if the server would choose one."""
         seed = value_of(self.fields, "seed", int)
-        return None if seed is None or seed < 0 else seed
+        return None if seed in RANDOM_SEEDS else seed
 
     @property
     def stop_strings(self) -> list[str]:

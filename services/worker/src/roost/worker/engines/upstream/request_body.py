@@ -7,7 +7,7 @@ failover, the output to continue from.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -38,7 +38,7 @@ from roost.relay.routes import (
     Task,
     route_for,
 )
-from roost.relay.stream_rules import continues_at_stop_strings
+from roost.relay.stream_rules import continues_at_stop_strings, prefers_rerun
 from roost.worker.engines.upstream.continuation import begun_message, continue_chat, continue_prompt
 from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
@@ -60,9 +60,21 @@ class _MessageRole(msgspec.Struct):
 
 
 class UpstreamBody:
-    """The JSON body of a request to a model server, validated against the model's configuration. Raises InvalidField or NotServedHere."""
+    """The JSON body of a request to a model server, validated against the model's configuration. Raises InvalidField or NotServedHere.
 
-    def __init__(self, request: HttpRequest, client_model: str, spec: ModelSpec, origin: RequestOrigin = NO_ORIGIN) -> None:
+    `generation_id` and `attempt` are as in worker.proto.
+    """
+
+    def __init__(
+        self,
+        request: HttpRequest,
+        client_model: str,
+        spec: ModelSpec,
+        origin: RequestOrigin = NO_ORIGIN,
+        *,
+        generation_id: bytes = b"",
+        attempt: int = 0,
+    ) -> None:
         if spec.base or spec.has_adapters:
             _decline_anthropic(spec, request.path)
         settings = spec.request_for(client_model)
@@ -70,6 +82,8 @@ class UpstreamBody:
             raise NotServedHere(f"the request settings of {client_model} are those of a chat", f"forward to {CHAT.path}")
         self.http = request if not settings or _allows_continuing(settings, spec) else replace(request, can_continue=False)
         self.origin = origin
+        self.generation_id = generation_id
+        self.is_retry = attempt > 1
         self.route = route = route_for(spec, request.method, request.path)
         self.client_model = client_model  # the name by which the client asked, which may be an alias
         self._fields: Fields = {}
@@ -96,6 +110,7 @@ class UpstreamBody:
                 if "prompt" not in fields:
                     raise InvalidField("prompt", "is required; to count a chat's tokens, use /v1/messages/count_tokens")
                 fields["content"] = fields["prompt"]
+        self.prefers_rerun = route.task is Task.GENERATE and prefers_rerun(self.given, spec.engine)
 
     def _apply_limits(self, spec: ModelSpec) -> None:
         """Apply the model's configured default and maximum for output tokens. Ignore a maximum that is at least the context length."""
@@ -159,6 +174,15 @@ class UpstreamBody:
     def field(self, name: str, kind: type[T]) -> T | None:
         """Return a field's value, or None if it is absent or of another type."""
         return value_of(self._fields, name, kind)
+
+    def given(self, name: str) -> object:
+        """Return a field's value, or None if it is absent."""
+        return value_of(self._fields, name, object)
+
+    @property
+    def names(self) -> Collection[str]:
+        """The names of the request's fields."""
+        return self._fields.keys()
 
     def usage_fields(self) -> Mapping[str, object]:
         """Return the fields that make a stream end with its token counts, or {} if it has them anyway."""

@@ -42,6 +42,11 @@ class Totals:
         """The length of the request's own prompt, or 0 if no segment has ended."""
         return token_count(self._prompt.get("cache_n"), 0) + token_count(self._prompt.get("prompt_n"), 0)
 
+    @property
+    def was_mostly_computed(self) -> bool:
+        """Whether a segment has ended, and the first found less than half of its prompt in the cache."""
+        return token_count(self._prompt.get("prompt_n"), 0) > token_count(self._prompt.get("cache_n"), 0)
+
     def identify(self, events: bytes) -> None:
         """Take the response's id from its first events."""
         for _, data in split_events(events):

@@ -5,8 +5,8 @@ must grow, goes on as after a failover:
 
 - A *continuation* has the text so far in its prompt. Half a tool call cannot be continued, so a call is passed on only once it has been
   promised its space. Until then it is held back, and a pause means that it is generated again.
-- A *rerun* is the last resort for what cannot be continued. It starts again with the same seed, and must repeat what the client has
-  received. If it does not, the response ends where it was paused.
+- A *rerun* starts again with the same seed, and must repeat what the client has received. It is for a request with its own seed, which
+  is continued only if the rerun differs. It is also the last resort for what cannot be continued, which then ends where it was paused.
 """
 
 from __future__ import annotations
@@ -68,9 +68,10 @@ class SegmentedResponse:
 
     - `seed` is used if the request has none, so that a rerun repeats itself.
     - `is_read_live`: the client gets a stream's events as they come. Otherwise it sees nothing before the end.
+    - `prefers_rerun`: a continuation would change the output.
     """
 
-    def __init__(self, request: GenerationBody, seed: int, *, can_continue: bool, is_read_live: bool) -> None:
+    def __init__(self, request: GenerationBody, seed: int, *, can_continue: bool, is_read_live: bool, prefers_rerun: bool = False) -> None:
         self.request = request
         self.kept_tokens = 0  # of the output, which the next segment's prompt ends with
         self.generated_tokens = 0  # how far the response had come; the rest is generated again
@@ -91,6 +92,8 @@ class SegmentedResponse:
         self._seed = request.seed
         self._own_seed = seed if request.prompts == 1 else None  # with one seed, equal prompts would get equal choices
         self._can_continue = can_continue
+        self._prefers_rerun = prefers_rerun
+        self._sent_tokens = 0  # at the furthest pause, for a continuation after a rerun that differs
         self._is_read_live = is_read_live
         self._content = self._reasoning = ""
         self._sent = SentLog()
@@ -136,7 +139,8 @@ class SegmentedResponse:
     @property
     def recovery(self) -> Recovery:
         if self._can_continue:
-            return Recovery.CONTINUE
+            # A rerun is promised twice the space that it has lost, so that it gets further each time.
+            return Recovery.RERUN if self._prefers_rerun and self.generated_tokens else Recovery.CONTINUE
         return Recovery.NONE if self._is_read_live else Recovery.RERUN
 
     @property
@@ -220,6 +224,8 @@ class SegmentedResponse:
             fields["seed"] = raw(self._seed)
         if self._seed is not None and self.kept_tokens:  # or it would draw the same random numbers again
             fields["seed"] = raw(token_seed(self._seed, self.kept_tokens))
+        if self._prefers_rerun and self._totals.was_mostly_computed:  # a cached prompt is rounded differently
+            fields["cache_prompt"] = raw(False)
         limit = allowance.max_tokens or (self.tokens_left if self.kept_tokens else 0)
         if limit:
             fields = {name: value for name, value in fields.items() if name not in LIMIT_FIELDS}
@@ -245,6 +251,9 @@ class SegmentedResponse:
             elif is_end or stream.is_over:
                 passed += self._end_stream()
         except Diverged:
+            if self._prefers_rerun and self._can_continue:
+                self._continue_instead()
+                return b""
             self.is_over = True
             if not self._ending:
                 self.broken = StreamBroken("the KV cache could not hold the response, and a rerun produced different output")
@@ -349,6 +358,13 @@ class SegmentedResponse:
             self._keep_sent_text(None)
             self.generated_tokens = max(self.generated_tokens, self.kept_tokens)
 
+    def _continue_instead(self) -> None:
+        """Pause a rerun that differs from what the client has, and continue from that."""
+        self._prefers_rerun = False
+        self._pause()
+        self._keep_sent_text(self._sent_tokens)
+        self.generated_tokens = self.kept_tokens
+
     def _pause_stream(self, withheld_tokens: int = 0) -> None:
         stream = self._stream
         tokens = self.kept_tokens + stream.output_tokens
@@ -360,13 +376,16 @@ class SegmentedResponse:
         self._keep_sent_text(tokens - held_tokens)
 
     def _keep_sent_text(self, tokens: int | None) -> None:
-        """Have the next segment continue from what the client has. That is `tokens`, or else one for each event."""
+        """Have the next segment continue or repeat what the client has. That is `tokens`, or else one for each event."""
         sent = text_of_events(self._sent.read()) if self._can_continue else None
         if sent is None:
             self.start_over()
             return
-        if not self.continued_text:
+        if not (self.continued_text or self._sent_tokens):
             self.began_with_text = self._stream.began_with_text
+        if self._prefers_rerun:
+            self._sent_tokens = max(self._sent_tokens, sent.events if tokens is None else tokens)
+            return
         self.exact_fields = None
         self._content, self._reasoning, events = sent
         if not self.continued_text:
