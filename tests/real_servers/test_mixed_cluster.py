@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+import httpx
 import pytest
 from example_cluster import ONE_AT_A_TIME, example, example_cluster, needs, ok, tensor
 from installed_servers import create_in_ollama, descendants, ollama, pss_bytes, write_sklearn_model
@@ -49,6 +50,20 @@ def check_response(roost, files, model):
         assert "paris" in text.lower()
     else:
         assert ok(roost.http.post("/v2/models/iris/infer", json=tensor([6.3, 3.3, 6.0, 2.5])))["outputs"][0]["data"] == [2]
+
+
+def test_llama_cpp_opens_no_port_and_whisper_cpp_has_no_route_that_can_be_guessed(files, tmp_path):
+    catalogue = f'[models.chat]\npreset = "llama.cpp"\nsource = "path:{files / "smollm2.gguf"}"\n'
+    catalogue += example("whisper-cpp", {"~/models/ggml-tiny.bin": files / "whisper.bin"})
+    with example_cluster(tmp_path, catalogue, "--memory", "4GB") as roost:
+        for model in ("chat", "whisper"):
+            check_response(roost, files, model)
+        links = [(each.name(), link) for each in descendants(roost.worker_pid) for link in each.net_connections("tcp")]
+        [(name, port)] = [(name, link.laddr.port) for name, link in links if link.status == "LISTEN"]
+        assert name == "whisper-server"
+        with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False) as direct:
+            responses = [direct.get("/health"), direct.post("/load"), direct.post("/v1/audio/transcriptions")]
+        assert [each.status_code for each in responses] == [404] * 3
 
 
 @contextmanager

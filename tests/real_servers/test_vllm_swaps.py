@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, ok
+from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, listens, ok
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH, descendants, eventually, is_alive, missing
 
@@ -92,7 +92,7 @@ def test_a_conversation_returns_from_a_spare_with_its_cache_and_the_same_text(ro
     swap_out(roost)
     spare = roost.await_spare()
     text, cached = complete(roost, "smol")
-    assert spare.net_connections("tcp")
+    assert listens(spare)
     assert (text, cached > 0.75) == (uncached_text, True)
     text, cached = complete(roost, "lora")
     assert (text, cached > 0.75) == (adapted[0], True)

@@ -28,6 +28,11 @@ WORKER = "worker-1"
 ONE_AT_A_TIME = pytest.mark.xdist_group("real-servers")
 
 
+def listens(server: psutil.Process) -> bool:
+    """Return whether a process has opened a model server's socket."""
+    return any(str(each.laddr).endswith("/api.sock") for each in server.net_connections("unix"))
+
+
 def needs(*programs: str) -> pytest.MarkDecorator:
     absent = missing(*programs)
     return pytest.mark.skipif(bool(absent), reason=f"not installed: {', '.join(absent)}; see scripts/install_model_servers.sh")
@@ -87,7 +92,7 @@ class ExampleCluster:
             ready = set(map(int, re.findall(r"vllm_spare_ready.* pid=(\d+)", self.cluster.log(WORKER))))
             with suppress(psutil.Error):
                 started = [each for each in descendants(self.worker_pid) if each.ppid() in ready and is_alive(each)]
-                return [each for each in started if not each.net_connections("tcp")]
+                return [each for each in started if not listens(each)]
             return []
 
         return eventually(idle)[0]

@@ -10,6 +10,7 @@ from roost.cluster.errors import InvalidField
 from roost.worker.engines.command.command_line import template_of
 
 SERVE = "serve --port ${PORT}"
+KEYS = {"LLAMA_API_KEY": "KEY", "VLLM_API_KEY": "KEY"}
 VALUES = {"port": "7", "file": "FILE", "key": "KEY", "name": "NAME"}
 
 
@@ -71,7 +72,7 @@ models:
     first, other = catalogue
     line = started(first)
     assert line.command == ("llama-server", "--port", "7", "-c", "512", "-fa", "on", "-m", "FILE", "--alias", "3.10")
-    assert (line.stop_command, line.env) == (("halt", "3.10", "7"), {"A": "b=c", "EMPTY": ""})
+    assert (line.stop_command, line.env) == (("halt", "3.10", "7"), {"A": "b=c", "EMPTY": "", **KEYS})
     assert (line.ready_path, line.served_name, first.source) == ("none", "org/3.10", "path:/here/my model.gguf")
     assert (first.aliases, first.idle_unload_s, first.max_parallel, first.copies.at_least) == (("small",), 300, 2, 1)
     assert (first.options["ready_timeout_s"], first.options["stop_timeout_s"], other.options["stop_timeout_s"]) == (15, 20, 3)
@@ -106,14 +107,15 @@ def test_braces_reach_the_server_as_written(text):
 def test_only_a_model_file_on_this_machine_becomes_the_source(arguments, source):
     _, spec = one(cmd=f"{arguments} ${{PORT}}")
     assert spec.source == source
-    assert " ".join(started(spec).command).replace("FILE", "/here/a") == f"{arguments} 7"
+    assert " ".join(spec.command).replace("{file}", "/here/a") == f"{arguments} {{port}}"
 
 
 def test_plain_variables_are_copied_and_secrets_are_not():
     environment = {"HOME": "/here", "HF_TOKEN": "hunter2", "MY_KEY": "hunter2", "PROXY": "http://me:hunter2@proxy"}
     env = ["HF_TOKEN=${env.HF_TOKEN}", "OTHER=${env.MY_KEY}", "P=${env.PROXY}", "U=${env.UNSET}"]
     model, spec = one(environment, cmd=SERVE + " -m ${env.HOME}/a --api-key ${env.MY_KEY}", env=env)
-    assert (spec.source, started(spec).command[-1], started(spec).env) == ("path:/here/a", "KEY", {})
+    passed = {"HF_TOKEN": "${HF_TOKEN}", "OTHER": "${MY_KEY}", "P": "${PROXY}", "U": "${UNSET}", **KEYS}
+    assert (spec.source, started(spec).command[-1], started(spec).env) == ("path:/here/a", "KEY", passed)
     assert keys_of(model.notes) == {"cmd", "env", "${env.HOME}"}
     rejected, _ = one(environment, cmd=SERVE + " --hf-token ${env.HF_TOKEN}")
     assert "HF_TOKEN" in rejected.error
@@ -220,7 +222,7 @@ def test_the_address_of_proxy_is_carried_over(proxy, host, port):
 
 def test_the_port_may_reach_the_server_through_its_environment():
     _, spec = one(cmd="serve", env=["LLAMA_ARG_PORT=${PORT}"])
-    assert started(spec).env == {"LLAMA_ARG_PORT": "7"}
+    assert started(spec).env == {"LLAMA_ARG_PORT": "7", **KEYS}
 
 
 @pytest.mark.parametrize("cmd", ["docker run -p 9000:9000 image --port 9000", 'bash -c "source setvars.sh && exec serve --port 9000"'])

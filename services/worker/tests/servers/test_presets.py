@@ -91,9 +91,7 @@ async def test_a_size_that_was_measured_under_the_former_default_still_counts(tm
 def vllm_stand_in(folder):
     """Return an entry for the preset whose program is the stand-in server. With LoRA enabled, it takes 40 MB more."""
     program = folder / "vllm"
-    program.write_text(
-        f'#!/bin/sh\ncase "$*" in *--enable-lora*) more=mb=40;; esac\nexec {sys.executable} -I -S {STAND_IN} $8 $more "$@"\n'
-    )
+    program.write_text(f'#!/bin/sh\ncase "$*" in *--enable-lora*) more=mb=40;; esac\nexec {sys.executable} -I -S {STAND_IN} 0 $more "$@"\n')
     program.chmod(0o755)
     return f'{VLLM}size = "90MB"\noptions.program = "{program}"\n{OFFLINE}\n'
 

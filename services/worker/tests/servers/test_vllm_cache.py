@@ -40,7 +40,7 @@ def caching(vllm, catalogue=None):
 
 
 async def server_of(running, model, tenant=None):
-    events = running.runtime.generate(GenerationRequest(model=model, prompt="hello", tenant=tenant and Tenant(tenant)))
+    events = running.runtime.generate(GenerationRequest(model=model, prompt="hello", tenant=tenant and Tenant(tenant), owner=tenant or ""))
     return json.loads("".join([event.text async for event in events if isinstance(event, NumberedToken)]))
 
 
@@ -66,8 +66,9 @@ async def test_one_private_server_within_the_budget_serves_all_models_and_ends_w
         [process] = map(psutil.Process, vllm.pids("lmcache"))
         started = json.loads((vllm.folder / "lmcache.json").read_text())
         flags = dict(zip(started["argv"], started["argv"][1:], strict=False))
-        assert {connector_of(each)["kv_connector_extra_config"]["lmcache.mp.port"] for each in servers} == {int(flags["--port"])}
-        assert flags["--host"] == flags["--http-host"] == "127.0.0.1"
+        assert {connector_of(each)["kv_connector_extra_config"]["lmcache.mp.host"] for each in servers} == {f"ipc://{flags['--host']}"}
+        assert not process.net_connections("tcp")
+        assert {Path(flags[name]).parent.stat().st_mode & 0o777 for name in ("--host", "--http-host")} == {0o700}
         assert 0 < float(flags["--l1-size-gb"]) * 2**30 < 10**9
         assert "HF_TOKEN" not in started["env"]
         assert {each["env"]["LMCACHE_TRACK_USAGE"] for each in (started, *servers)} == {"false"}
@@ -190,9 +191,9 @@ def with_blocks(vllm):
 @pytest.mark.parametrize("order", [("dense", "hybrid"), ("hybrid", "dense")])
 async def test_models_with_different_block_sizes_all_use_lmcache_within_its_memory(vllm, order):
     async with worker_with(vllm.folder, with_blocks(vllm), memory="5GB", lmcache_memory="2GB") as running:
-        ports = [connector_of(await server_of(running, model))["kv_connector_extra_config"]["lmcache.mp.port"] for model in order * 2]
-        assert ports[0] != ports[1]
-        assert ports[:2] == ports[2:]
+        hosts = [connector_of(await server_of(running, model))["kv_connector_extra_config"]["lmcache.mp.host"] for model in order * 2]
+        assert hosts[0] != hosts[1]
+        assert hosts[:2] == hosts[2:]
         assert len(vllm.pids("serve")) == 5  # only the first start of the second model is repeated
         _, *latest = vllm.pids("lmcache")
         servers = [psutil.Process(pid).cmdline() for pid in latest]

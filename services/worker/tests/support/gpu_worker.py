@@ -30,8 +30,7 @@ def server(name, folder, takes_mb, *faults, stated_mb=None, more=""):
 def preset(name, folder, kind, more="", source="hf:some/model"):
     """Return an entry whose preset starts a stand-in server in place of the real program."""
     program = folder / "program"
-    port = 'for word; do [ "$last" = --port ] && port=$word; last=$word; done'
-    program.write_text(f'#!/bin/sh\n{port}\nexec "{sys.executable}" -I -S "{STAND_IN}" $port "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -I -S "{STAND_IN}" 0 "$@"\n')
     program.chmod(0o755)
     return f'[models.{name}]\npreset = "{kind}"\nsource = "{source}"\noptions.program = "{program}"\n{OFFLINE}\n{more}\n'
 

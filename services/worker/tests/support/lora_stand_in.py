@@ -6,8 +6,9 @@ routes need their flags, a repeated load is an error, and so is a request for an
 
 import json
 import os
+import runpy
 import sys
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 IS_VLLM = sys.argv[1] == "serve"
@@ -62,4 +63,4 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
-ThreadingHTTPServer(("127.0.0.1", int(flag("--port"))), Handler).serve_forever()
+runpy.run_path(str(Path(__file__).with_name("stand_in_listener.py")))["listen"](Handler).serve_forever()

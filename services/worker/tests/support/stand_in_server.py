@@ -1,4 +1,5 @@
 """A stand-in for a model server that the `command` engine starts: `stand_in_server.py PORT [FAULT[=VALUE]...]`.
+With the real servers' flags for their address, PORT is ignored.
 
 A completion's text is a JSON object with the server's arguments, environment and process ids. The prompt "crash" kills the server,
 and "grow=MB" makes it allocate memory. For prompts that make it freeze or take time, see `delay`.
@@ -21,7 +22,7 @@ import subprocess
 import sys
 import threading
 import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 FAULTS = dict(word.partition("=")[::2] for word in sys.argv[2:])
@@ -227,6 +228,7 @@ if "download" in FAULTS:
 reserved = profile()
 cache_tokens, context_tokens = fit_cache()
 take_fraction()
-server = ThreadingHTTPServer((FAULTS.get("host", "127.0.0.1"), int(sys.argv[1])), Handler)
+listen = runpy.run_path(str(Path(__file__).with_name("stand_in_listener.py")))["listen"]
+server = listen(Handler, sys.argv[1], FAULTS.get("host", "127.0.0.1"))
 print("stand-in is listening", flush=True)
 server.serve_forever()

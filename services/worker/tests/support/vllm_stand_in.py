@@ -13,16 +13,17 @@ import os
 import runpy
 import signal
 import socket
+import socketserver
 import sys
 import threading
 import types
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 METHOD = "VLLM_WORKER_MULTIPROC_METHOD"
 SCRIPT = "import sys\nfrom vllm.entrypoints.cli.main import main\nif __name__ == '__main__':\n    sys.exit(main())\n"
 CONFIG = '{"architectures": ["LlamaForCausalLM"]}'
-PACKAGES = ("vllm", "torch", "transformers", "lmcache")
+PACKAGES = ("vllm", "torch", "transformers", "lmcache", "uvicorn", "zmq")
 
 
 class StandInVllm:
@@ -70,9 +71,10 @@ def flag(name, default=None):
 
 def negotiate_chunk_size():
     """Tell the LMCache server the model's block size. The real one logs a refusal and sends no reply, so vLLM does not learn why."""
-    port = json.loads(flag("--kv-transfer-config")).get("kv_connector_extra_config", {}).get("lmcache.mp.port")
-    if port is not None:
-        with socket.create_connection(("127.0.0.1", port)) as link:
+    settings = json.loads(flag("--kv-transfer-config")).get("kv_connector_extra_config", {})
+    if "lmcache.mp.port" in settings:
+        with socket.socket(socket.AF_UNIX) as link:
+            link.connect(f"{settings['lmcache.mp.host']}:{settings['lmcache.mp.port']}".removeprefix("ipc://"))
             link.sendall(flag("--block-size", "16").encode())
             if not link.recv(1):
                 sys.exit("ConnectionError: the LMCache server did not respond")
@@ -89,6 +91,18 @@ def serve_negotiations(listener):
                 print(f"ValueError: LMCache chunk size {chosen} must be a multiple of required chunk alignment {block}.", flush=True)
             else:
                 link.sendall(b".")
+
+
+class UvicornConfig:
+    def __init__(self, host, uds=None):
+        self.host, self.uds = host, uds
+
+
+class ZmqSocket:
+    def bind(self, url):
+        path = Path(url.partition("ipc://")[2])
+        path.unlink(missing_ok=True)
+        return socket.create_server(str(path), family=socket.AF_UNIX)
 
 
 def load(package, folder):
@@ -121,7 +135,7 @@ def load(package, folder):
             negotiate_chunk_size()
         if "--enable-lora" in sys.argv:
             runpy.run_path(str(Path(__file__).with_name("lora_stand_in.py")))
-        sys.argv[1:1] = [sys.argv[sys.argv.index("--port") + 1]]
+        sys.argv[1:1] = ["0"]
         runpy.run_path(str(Path(__file__).with_name("stand_in_server.py")))
 
     def serve_cache():
@@ -130,8 +144,14 @@ def load(package, folder):
                 self.send_response(200 if self.path == "/healthcheck" else 404)
                 self.end_headers()
 
-        server = HTTPServer(("127.0.0.1", int(flag("--http-port"))), Handler)
-        threading.Thread(target=serve_negotiations, args=(socket.create_server(("127.0.0.1", int(flag("--port")))),), daemon=True).start()
+            def log_message(self, *_):
+                pass
+
+        path = sys.modules["uvicorn"].Config(host=flag("--http-host")).uds
+        Path(path).unlink(missing_ok=True)
+        server = socketserver.UnixStreamServer(path, Handler)
+        listener = sys.modules["zmq"].Socket().bind(f"tcp://{flag('--host')}:{flag('--port')}")
+        threading.Thread(target=serve_negotiations, args=(listener,), daemon=True).start()
         Path(folder, "lmcache.json").write_text(json.dumps({"argv": sys.argv, "env": dict(os.environ)}))
         record("lmcache")
         server.serve_forever()
@@ -159,6 +179,10 @@ def load(package, folder):
                 signal.raise_signal(signal.SIGSTOP)
 
     sys.meta_path.append(Finder())
+    if package == "uvicorn":
+        sys.modules[package].Config = UvicornConfig
+    if package == "zmq":
+        sys.modules[package].Socket = ZmqSocket
     if package == "torch":
         sys.modules[package].cuda = types.SimpleNamespace(is_initialized=lambda: has("import_initialises_cuda"))
     if package == "vllm":

@@ -167,7 +167,7 @@ class _ModelConversion:
             command[at] = f"{flag}{{key}}"
             self._notes.append(f"cmd: the value of --api-key is {_OWN_KEY}")
         if why := self._scope.why_unresolved(" ".join(command)):
-            raise InvalidField("cmd", f"{why}; write its value there, or drop the argument: the server inherits the worker's environment")
+            raise InvalidField("cmd", f"{why}; write its value there, or drop the argument and pass the variable with options.env")
         if any(word.startswith("#") for word in self._words):
             self._notes.append("cmd: a # after an argument starts no comment, as in llama-swap; check the arguments that follow it")
         if any("\xa0" in word for word in self._words):
@@ -218,8 +218,9 @@ class _ModelConversion:
     def _read_env(self) -> Iterator[tuple[str, str]]:
         for line in as_texts(self._section.get("env"), "env"):
             name, equals, value = line.partition("=")
-            if value == f"${{env.{name}}}" and name not in _KEY_VARIABLES:
-                self._notes.append(f"env: {name} is not written; the server inherits it from the worker's environment")
+            if (passed := re.fullmatch(r"\$\{env\.(\w+)\}", value)) and name not in _KEY_VARIABLES:
+                self._notes.append(f"env: {name} gets the value of {passed[1]} in the worker's environment")
+                yield name, f"${{{passed[1]}}}"
                 continue
             name, equals, value = self._scope.expand(line, "env").partition("=")
             if not equals:
@@ -228,7 +229,7 @@ class _ModelConversion:
                 self._notes.append(f"env: the value of {name} is {_OWN_KEY}")
                 yield name, "{key}"
             elif why := self._scope.why_unresolved(f"{name}={value}"):
-                self._notes.append(f"env: {name} is not carried over; it {why}. Set {name} in the worker's environment")
+                self._notes.append(f"env: {name} is not carried over; it {why}. Set it in options.env")
             else:
                 yield name, as_template(value)
 

@@ -62,14 +62,14 @@ async def test_prefill_on_cpu_uses_small_batches_by_default(
     assert f"batch_tokens={batch};" in model.fingerprint
 
 
-async def test_the_server_listens_on_loopback_only_and_requires_the_api_key(model: LlamaServerModel) -> None:
-    ((address, port),) = {each.laddr for each in psutil.Process(model.pid).net_connections() if each.status == psutil.CONN_LISTEN}
-    assert address == "127.0.0.1"
-    async with httpx.AsyncClient(trust_env=False) as client:
+async def test_the_server_listens_on_a_private_socket_only_and_requires_the_api_key(model: LlamaServerModel) -> None:
+    (path,) = {str(each.laddr) for each in psutil.Process(model.pid).net_connections("all") if each.laddr}
+    assert Path(path).parent.stat().st_mode & 0o777 == 0o700
+    async with httpx.AsyncClient(transport=httpx.AsyncHTTPTransport(uds=path), trust_env=False) as client:
         responses = [
-            await client.post(f"http://127.0.0.1:{port}/completion", json={"prompt": "x"}),
-            await client.get(f"http://127.0.0.1:{port}/slots"),  # other clients' prompts
-            await client.post(f"http://127.0.0.1:{port}/slots/0?action=save", json={"filename": "1"}),
+            await client.post("http://localhost/completion", json={"prompt": "x"}),
+            await client.get("http://localhost/slots"),  # other clients' prompts
+            await client.post("http://localhost/slots/0?action=save", json={"filename": "1"}),
         ]
     assert [response.status_code for response in responses] == [httpx.codes.UNAUTHORIZED] * 3
 

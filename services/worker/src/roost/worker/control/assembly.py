@@ -292,6 +292,7 @@ class WorkerModels:
             exact_threads=settings.threads or 1,
             time_scale=settings.time_scale,
             stall_timeout_s=settings.engine_silence_s,
+            key_variables=lambda: {str(spec.options.get("api_key_env", "")) for spec in self._recipes.catalogue},
             logs=logs,
             on_context=self._set_server_context,
             on_memory=self._measured,

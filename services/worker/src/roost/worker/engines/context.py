@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
@@ -62,6 +62,7 @@ class EngineContext:
     - `exact_threads`: the default for decoding whose output must be the same on every machine, because it depends on the thread count.
     - `stall_timeout_s`: how long a busy child process may make no progress.
     - `environment`: the worker's environment variables, with API keys.
+    - `key_variables`: returns the variables that the entries' `api_key_env` name.
     - `logs`: takes the output of child processes, for `roost logs`.
     - `on_context`, `on_memory`: report a model's context length and memory use, once its server shows them.
     - `on_download`: reports seconds that are not part of a starting server's load time, such as those of a download.
@@ -81,6 +82,7 @@ class EngineContext:
     time_scale: float = 1.0
     stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S
     environment: Mapping[str, str] = field(default_factory=lambda: os.environ)
+    key_variables: Callable[[], Collection[str]] = tuple
     logs: ModelLogs = field(default_factory=ModelLogs)
     on_context: Callable[[ModelSpec, int], None] = lambda _spec, _tokens: None
     on_memory: Callable[[ModelSpec, MemoryUse], None] = lambda _spec, _use: None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -11,6 +11,7 @@ from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
 from roost.cluster.models.gpu_flags import parallel_flags_of
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
+from roost.worker.engines.command.python_site.sitecustomize import KEY_FLAG, KEY_VARIABLE
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of, checkpoints_of, host_override
 from roost.worker.engines.server_flags import adds_priorities, has_flag
 
@@ -18,6 +19,7 @@ DEFAULT_HOST: Final = "127.0.0.1"
 PLACEHOLDERS: Final = (
     "host",
     "port",
+    "socket",
     "name",
     "file",
     "revision",
@@ -42,6 +44,10 @@ PLACEHOLDERS: Final = (
 # Other braces, as in JSON, Jinja or "${VARIABLE}", stay as they are. "{{port}}" is left alone too. "{brace}" is a literal "{".
 _PLACEHOLDER: Final = re.compile(r"(?<![{$])\{([a-z_]+)\}")
 _ENV: Final = "env."
+# Every `command` gets these, because a wrapper script or an image does not show which server it starts.
+_KEY_VARIABLES: Final = ("LLAMA_API_KEY", "VLLM_API_KEY")
+_ADDRESS_FLAGS: Final = ("--host", "--port", "--uds")
+_CONTAINER_TOOLS: Final = ("docker", "podman", "nerdctl")
 _AMD_VARIABLES: Final = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 _SLOT_FLAGS: Final = frozenset(
     {"--slot-save-path", "--parallel", "-np", "--kv-unified", "-kvu", "--embedding", "--embeddings", "--reranking", "--rerank"}
@@ -54,7 +60,7 @@ _COPIES_FLAG: Final = re.compile(r" (?:--data[-_]parallel[-_]size|--dp-size|-dp)
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
-    """How to run a server. `env` is added to the worker's environment, and `served_name` is the model's name in requests to the server."""
+    """How to run a server. `env` is added to what it inherits, and `served_name` is the model's name in requests to the server."""
 
     command: tuple[str, ...]
     stop_command: tuple[str, ...]
@@ -72,6 +78,10 @@ class CommandLine:
             "options.served_name": (self.served_name,),
         }
         return ((key, name) for key, words in texts.items() for word in words for name in _PLACEHOLDER.findall(word))
+
+    def uses(self, placeholder: str) -> bool:
+        """Return whether a placeholder such as "port" is still to be filled in."""
+        return any(name == placeholder for _, name in self.placeholders())
 
     def filled(self, values: Mapping[str, str]) -> CommandLine:
         """Return the command line with placeholders such as `{port}` replaced from `values`.
@@ -178,7 +188,7 @@ def template_of(spec: ModelSpec) -> CommandLine:
     if spec.gpu_setup and spec.gpu_setup.host_experts:
         preset_words += ["--override-tensor", host_override(spec.gpu_setup.host_experts)]
     args, args_env = _adapt_args(spec)
-    command = [*(spec.command or preset_words), *args]
+    command = [*(_with_key_variables(spec.command) or preset_words), *args, *_key_args(spec)]
     if "program" in options:
         command[:1] = [str(options["program"])]
     env = {key.removeprefix(_ENV): _as_text(value) for key, value in options.items() if key.startswith(_ENV)}
@@ -191,6 +201,8 @@ def template_of(spec: ModelSpec) -> CommandLine:
         spec.stop_command,
         {
             **_gpu_environment(spec, env),
+            **dict.fromkeys(_KEY_VARIABLES if spec.command else (), "{key}"),
+            **({KEY_VARIABLE: "{key}"} if KEY_FLAG in command else {}),
             **preset.env,
             **_checkpoint_environment(spec),
             **cache_env,
@@ -202,6 +214,33 @@ def template_of(spec: ModelSpec) -> CommandLine:
         str(ready_path),
         str(served_name),
     )
+
+
+def _address_args(spec: ModelSpec) -> str:
+    """Return the preset's arguments for where to listen: on a socket, unless the entry chooses an address or runs a container."""
+    preset = preset_of(spec)
+    needs_port = spec.stop_command or {"host", "port"} & spec.options.keys() or has_flag(spec.args, *_ADDRESS_FLAGS)
+    return preset.socket_args if preset.socket_args and not needs_port else preset.port_args
+
+
+def _key_args(spec: ModelSpec) -> list[str]:
+    """Return the argument that gives SGLang its key. It reads no variable itself, and in a container Roost cannot make it do so."""
+    if server_kind(spec) != "sglang" or has_flag((*spec.command, *spec.args), "--api-key"):
+        return []
+    if not spec.stop_command and not _runs_container(spec.command):
+        return [KEY_FLAG]
+    return [] if spec.command else ["--api-key={key}"]
+
+
+def _runs_container(command: Sequence[str]) -> bool:
+    return len(command) > 1 and command[0].rpartition("/")[2] in _CONTAINER_TOOLS and command[1] == "run"
+
+
+def _with_key_variables(command: Sequence[str]) -> Sequence[str]:
+    """Have a command that runs a container pass the key on to it. Later arguments override these."""
+    if not _runs_container(command):
+        return command
+    return [*command[:2], *(f"--env={name}" for name in _KEY_VARIABLES), *command[2:]]
 
 
 def revision_of(spec: ModelSpec) -> str:
@@ -222,6 +261,7 @@ def preset_parts(spec: ModelSpec) -> dict[str, str]:
     preset = preset_of(spec)
     return {
         "program": preset.command.replace("{file}", _file_of(spec)),
+        "address": _address_args(spec),
         "defaults": _default_args(spec),
         "context": preset.context_args if spec.context_tokens else "",
         "gpus": _gpu_args(spec),

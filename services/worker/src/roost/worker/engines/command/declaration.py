@@ -24,6 +24,7 @@ from roost.worker.engines.command.presets import BATCHING_PARALLEL, NO_PRESET, P
 from roost.worker.engines.openai.declaration import SERVER_OPTIONS
 
 PORT_IS_READY: Final = "none"  # as `ready_path`: the server is ready once its port accepts connections
+_ADDRESSES: Final = {(key, name) for key in ("command", "options.env") for name in ("port", "socket")}
 _PLAIN_VALUE: Final = re.compile(r"\w[\w.,-]{0,63}|-1", re.ASCII)  # no path, flag or placeholder
 _NAMES_PROJECTOR: Final = re.compile(r"--mmproj|-mm|--?hf|LLAMA_ARG_(MMPROJ|HF)")  # a hub repository brings its own
 
@@ -103,8 +104,8 @@ def _check_placeholders(spec: ModelSpec, template: CommandLine) -> None:
             raise InvalidField("source", f'is missing, but {needer}; write "hf:ORG/REPO" or "path:FILE"')
         if name in ("context", "total_context") and not spec.context_tokens:
             raise InvalidField(key, f"has {{{name}}}, which needs limits.context_tokens")
-    if "port" not in spec.options and not {("command", "port"), ("options.env", "port")} & set(used):
-        raise InvalidField("command", "has no {port}; pass it to the server, or set options.port to the server's fixed port")
+    if "port" not in spec.options and not _ADDRESSES & set(used):
+        raise InvalidField("command", "has no {socket} or {port}; pass one to the server, or set options.port to the server's fixed port")
 
 
 def _routes(spec: ModelSpec) -> frozenset[str] | None:
@@ -170,10 +171,9 @@ KIND: Final = EngineKind(
     keys=(*COMMAND_KEYS, "gpus"),
     options={
         **SERVER_OPTIONS,
-        "env.*": OptionRule(is_any=True, meaning="Environment variables for the server."),
+        "env.*": OptionRule(is_any=True, meaning='Environment variables for the server. `"${NAME}"` is the worker\'s own value of one.'),
         "host": OptionRule(
-            meaning="Where the server listens. Whoever reaches another address can bypass Roost, unless the command uses `{key}`. "
-            "Default: 127.0.0.1."
+            meaning="The address of a server that listens on a port. A preset then uses no Unix socket. Default: 127.0.0.1."
         ),
         "max_adapters": OptionRule(1, 1024, meaning="The most LoRA adapters in memory."),
         "max_lora_rank": OptionRule(1, 512, meaning="The highest rank of a LoRA adapter."),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 import shutil
 import sys
 import time
@@ -15,8 +14,6 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-import httpx
-
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
@@ -26,12 +23,12 @@ from roost.service.gguf.header import BadGguf, Header, read_header, read_shape, 
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.matching import Owner
 from roost.worker.engines.command.adapter_calls import AdapterCalls
+from roost.worker.engines.command.address import reserve_address
 from roost.worker.engines.command.command_line import (
     CommandLine,
     batch_size,
     has_managed_slots,
     preset_of,
-    root_url_of,
     server_kind,
     sleeps,
     template_of,
@@ -41,7 +38,6 @@ from roost.worker.engines.command.crash_backoff import CrashBackoff
 from roost.worker.engines.command.freeze_check import FreezeCheck
 from roost.worker.engines.command.launch import environment_of, max_adapters, placeholder_values, with_chat_template
 from roost.worker.engines.command.model import MEASURE_S, CommandModel, StartedServer
-from roost.worker.engines.command.ports import reserve_port
 from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
@@ -72,14 +68,13 @@ from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.engines.upstream.connections import authorization, new_client
 from roost.worker.engines.upstream.pool import ConnectionPool
-from roost.worker.engines.upstream.server import Server, ServerKind
+from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
 from roost.worker.kvcache.layout import SlotLayout
 
 DEFAULT_CHECK_TIMEOUT_S: Final = 30.0  # longer than for a remote server, because a server that counts as hung is killed
 MIN_STALL_S: Final = 4 * MEASURE_S  # several samples must show that a silent server is not computing
-KEY_BYTES: Final = 32
 
 
 def _batch_s(spec: ModelSpec, slots: ServerSlots | None) -> float:
@@ -155,8 +150,9 @@ class CommandEngine:
             raise ModelLoadFailed(spec.name, why)
         template = template_of(spec)
         authorization(spec, self._context.environment)
+        path = environment_of(spec, template, self._context)["PATH"]
         for key, words in (("command", template.command), ("stop_command", template.stop_command)):
-            if words and "{" not in words[0] and not shutil.which(words[0], path=environment_of(template, self._context)["PATH"]):
+            if words and "{" not in words[0] and not shutil.which(words[0], path=path):
                 fix = f"{preset_of(spec).install}, or set options.program to its path" if key == "command" else "give its full path"
                 raise ModelLoadFailed(spec.name, f"{key}: {words[0]!r} is not an executable file or on this worker's PATH; {fix}")
         if uses_store(spec):
@@ -167,22 +163,21 @@ class CommandEngine:
         await self.check(spec)
         file = await self._context.files.file_of(spec) if uses_store(spec) else None
         with ExitStack() as port_lock:
-            port, key = reserve_port(spec, port_lock), secrets.token_urlsafe(KEY_BYTES)
             template = template_of(spec)
+            address = reserve_address(spec, template, self._context.environment, port_lock)
             folder = self._slot_folder(spec, template, port_lock)
-            values = placeholder_values(spec, self._context, file, port, key)
-            line = template.filled(values | {"slot_folder": str(folder and folder.path.absolute())})
-            has_key = any(name == "key" for _, name in template.placeholders())
-            headers = authorization(spec, self._context.environment) or ({"Authorization": f"Bearer {key}"} if has_key else {})
-            server = Server.of(spec, f"{root_url_of(spec, port)}/v1#{line.served_name}")
+            values = placeholder_values(spec, self._context, file, address.port, address.key)
+            line = template.filled(values | {"socket": address.socket_path, "slot_folder": str(folder and folder.path.absolute())})
+            headers = {"Authorization": f"Bearer {address.key}"}
+            server = address.server(spec, line.served_name)
             server = replace(server, check_timeout_s=float(spec.options.get("check_timeout_s", DEFAULT_CHECK_TIMEOUT_S)), lists_all=False)
             client = new_client(spec, server, headers)
             watch = ServerWatch(server, client, TtftLimit(), MIN_STALL_S)
             try:
                 header, slots_fingerprint = (None, "") if folder is None else await self._slot_facts(spec, file)
                 if header is not None:
-                    line = with_chat_template(line, hooked_file_template(header), self._context)
-                ready, listed = await self._start(ServerStartRequest(spec, line, client, httpx.URL(server.root_url), port_lock), server)
+                    line = with_chat_template(spec, line, hooked_file_template(header), self._context)
+                ready, listed = await self._start(ServerStartRequest(spec, line, client, server, port_lock))
             except BaseException:
                 await client.aclose()
                 raise
@@ -200,14 +195,15 @@ class CommandEngine:
             batch_s = partial(_batch_s, spec, slots) if is_llama_cpp else None
             freeze_check = FreezeCheck(server, client, watch, batch_s)
             started = StartedServer(
-                ready.process, port, port_lock.pop_all(), freeze_check, sleep_calls, slots=slots, spare_use=ready.spare_use
+                ready.process, address, port_lock.pop_all(), freeze_check, sleep_calls, slots=slots, spare_use=ready.spare_use
             )
         self._context.on_context(spec, listed.context_tokens)
         self._context.on_cache_kept(spec, bool(ready.cache_scope))
         fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={without_secrets(spec.source) or spec.name}"
         dialect = Completions(server, fingerprint, CONTINUES_BY_OWNER.get(listed.owner, Continues.NOTHING))
         shares_cores = slots is not None and not slots.layout.is_on_gpu
-        pool = ConnectionPool(server.base_url, tuple((name.lower(), value) for name, value in headers.items()), shares_cores=shares_cores)
+        fixed_headers = tuple((name.lower(), value) for name, value in headers.items())
+        pool = ConnectionPool(server.base_url, fixed_headers, shares_cores=shares_cores, socket_path=server.socket_path)
         # `fingerprint` lacks the weights' hash, so no KV cache is exported.
         slot_pool = None if slots is None else AdapterSlots(slots, slots_fingerprint, can_export=False)
         batched = replace(spec, max_parallel=batch_size(spec, line))
@@ -230,7 +226,7 @@ class CommandEngine:
 
     def _slot_folder(self, spec: ModelSpec, template: CommandLine, held: ExitStack) -> SlotFolder | None:
         """Create the folder for `{slot_folder}`, if the command has it. `held` removes it. Raises ModelLoadFailed."""
-        if not any(name == "slot_folder" for _, name in template.placeholders()):
+        if not template.uses("slot_folder"):
             return None
         try:
             folder = self._context.conversations.new_folder()
@@ -269,14 +265,14 @@ class CommandEngine:
             store.stop_saving(Owner(spec.name, fingerprint, ""), "with --swa-full, llama.cpp restores sliding windows with gaps")
         return fingerprint
 
-    async def _start(self, request: ServerStartRequest, server: Server) -> tuple[ReadyServer, ListedModel]:
+    async def _start(self, request: ServerStartRequest) -> tuple[ReadyServer, ListedModel]:
         try:
             ready = await self.starter.start(request)
         except ModelLoadFailed as error:
             self._backoff.crashed(request.spec, error.why, time.monotonic())
             raise
         try:
-            return ready, await listed_model(request.spec, server, request.client)
+            return ready, await listed_model(request.spec, request.server, request.client)
         except ModelLoadFailed:  # the model list is optional
             return ready, ListedModel()
         except BaseException:

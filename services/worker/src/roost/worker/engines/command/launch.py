@@ -16,6 +16,7 @@ from roost.cluster.model_spec import GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.worker.engines.command.command_line import CommandLine, host_of, preset_of, revision_of, server_kind
 from roost.worker.engines.command.cpu_memory import cpu_fraction, visible_ram_bytes
+from roost.worker.engines.command.environment import server_environment
 from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.memory import ALL_LAYERS
@@ -26,6 +27,7 @@ DEFAULT_STOP_TIMEOUT_S: Final = 10.0
 DEFAULT_MAX_ADAPTERS: Final = 32
 DEFAULT_MAX_LORA_RANK: Final = 64
 BATCH_ADAPTERS: Final = 8  # LoRA adapters in one batch; the server reserves GPU memory for each
+PYTHON_SITE: Final = str(Path(__file__).absolute().with_name("python_site"))
 MAX_VARIABLE_BYTES: Final = 100_000  # Linux takes 128 KiB
 _TEMPLATE_VARIABLE: Final = "LLAMA_ARG_CHAT_TEMPLATE"
 _TEMPLATE_SETTINGS: Final = frozenset(
@@ -62,7 +64,7 @@ class Launch:
 def launch_of(spec: ModelSpec, line: CommandLine, context: EngineContext) -> Launch:
     """Return how to start the server of a command line whose placeholders are filled in."""
     threads = dict.fromkeys(preset_of(spec).thread_variables, str(_threads(spec, context)))
-    environment, program = {**threads, **environment_of(line, context)}, line.command[0]
+    environment, program = {**threads, **environment_of(spec, line, context)}, line.command[0]
     if server_kind(spec) not in ("vllm", "sglang"):  # these bind and tune their own threads
         environment = with_short_spin(environment)
     if spec.is_confined:
@@ -79,6 +81,7 @@ def placeholder_values(spec: ModelSpec, context: EngineContext, file: Path | Non
     values = {
         "host": host_of(spec),
         "port": port,
+        "socket": "",
         "name": spec.name,
         "file": file.absolute() if file else on_hub,
         "revision": revision_of(spec) if repository else "main",
@@ -101,16 +104,19 @@ def placeholder_values(spec: ModelSpec, context: EngineContext, file: Path | Non
     return {name: str(value) for name, value in values.items()}
 
 
-def environment_of(line: CommandLine, context: EngineContext) -> Mapping[str, str]:
-    """Build a model server's environment variables: the worker's own, except ROOST_*, plus those configured for the model."""
-    inherited = {name: value for name, value in context.environment.items() if not name.startswith("ROOST_")}
-    path = _with_folders_of(line.command[0], pathsep.join((inherited.get("PATH", defpath), sysconfig.get_path("scripts"))))
-    return {**inherited, "PATH": path, "PYTHONUNBUFFERED": "1", **line.env}
+def environment_of(spec: ModelSpec, line: CommandLine, context: EngineContext) -> Mapping[str, str]:
+    """Build a model server's environment variables: those that it needs of the worker's, plus those configured for the model."""
+    path = _with_folders_of(line.command[0], pathsep.join((context.environment.get("PATH", defpath), sysconfig.get_path("scripts"))))
+    worker = {**context.environment, "PATH": path, "PYTHONUNBUFFERED": "1"}
+    environment = {"PATH": path, **server_environment(spec, line, worker, context.key_variables())}
+    if server_kind(spec) in ("sglang", "transformers"):
+        environment["PYTHONPATH"] = pathsep.join(filter(None, (PYTHON_SITE, environment.get("PYTHONPATH"))))
+    return environment
 
 
-def with_chat_template(line: CommandLine, template: str, context: EngineContext) -> CommandLine:
+def with_chat_template(spec: ModelSpec, line: CommandLine, template: str, context: EngineContext) -> CommandLine:
     """Give llama-server a chat template to use instead of its file's, unless `template` is empty or the user has chosen one."""
-    names = {*(word.replace("_", "-") for word in line.command), *environment_of(line, context)}
+    names = {*(word.replace("_", "-") for word in line.command), *environment_of(spec, line, context)}
     if names & _TEMPLATE_SETTINGS or "\0" in template or not 0 < len(template.encode(errors="replace")) <= MAX_VARIABLE_BYTES:
         return line
     return replace(line, env={**line.env, _TEMPLATE_VARIABLE: template})

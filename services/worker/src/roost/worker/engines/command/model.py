@@ -14,6 +14,7 @@ from roost.cluster.model_spec import AdapterFile
 from roost.worker.core.timings import SpareUse
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.command.adapter_calls import AdapterCalls
+from roost.worker.engines.command.address import ServerAddress
 from roost.worker.engines.command.freeze_check import FreezeCheck
 from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.sleep_calls import SleepCalls
@@ -32,10 +33,10 @@ EXIT_NOTICE_S: Final = 1.0  # a dying server's sockets close just before its exi
 
 @dataclass(frozen=True, slots=True)
 class StartedServer:
-    """A model server process that is ready for requests, with its port and the clients for its management endpoints."""
+    """A model server process that is ready for requests, with its address and the clients for its management endpoints."""
 
     process: ServerProcess
-    port: int
+    address: ServerAddress
     port_lock: ExitStack
     freeze_check: FreezeCheck
     sleep_calls: SleepCalls | None = None  # None without sleep mode
@@ -115,7 +116,7 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
 
     async def _is_measurable(self) -> bool:
         """Return whether the model server runs in the worker's process tree, where its memory can be measured. False for a container."""
-        return not self._spec.stop_command and await asyncio.to_thread(self._process.listens_on, self._server.port)
+        return not self._spec.stop_command and await asyncio.to_thread(self._process.listens_on, self._server.address)
 
     async def diagnose(self, error: RoostError | None) -> None:
         """Raise an error that marks the model as crashed, if its server has exited, is lost or can no longer compute."""

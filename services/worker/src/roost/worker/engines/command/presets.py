@@ -11,6 +11,7 @@ from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
 BATCHING_PARALLEL: Final = 64  # concurrent requests for a server with continuous batching
 # Weights that are not in the page cache: 21.8 GiB took 18 s in vllm-project/vllm#44881, and 12.7 GiB 25 s in vllm-project/vllm#38820.
 READ_BYTES_PER_S: Final = 1.0e9
+PATH_KEY_FLAG: Final = "--request-path"  # whisper.cpp has neither a socket nor a key, so its routes get a prefix that cannot be guessed
 TRANSCRIPTIONS: Final = "/v1/audio/transcriptions"
 
 
@@ -38,6 +39,7 @@ class Preset:
     """Default launch settings for one kind of model server, such as vLLM. Strings may contain placeholders such as `{port}`.
 
     - `command`: the program and its arguments, separated by spaces. `context_args` are added if the entry has a context length.
+    - `socket_args`: make the server listen on a Unix socket; empty if it cannot. Otherwise it gets `port_args`.
     - `default_args`; `fit_context_args` without a context length; `cpu_args` on the CPU: added unless the entry's `args` name a
       `--config` file, which they would override.
     - `priority_args`: make the server's queue read a request's priority. `tool_args`: followed by the name of the model's tool parser.
@@ -62,6 +64,8 @@ class Preset:
     """
 
     command: str = ""
+    socket_args: str = ""
+    port_args: str = "--host {host} --port {port}"
     context_args: str = ""
     default_args: str = ""
     fit_context_args: str = ""
@@ -97,8 +101,8 @@ class Preset:
 NO_PRESET: Final = Preset()
 PRESETS: Final[Mapping[str, Preset]] = {
     "llama.cpp": Preset(
-        command="llama-server --model {file} --host {host} --port {port} --alias {name} --parallel {parallel} --threads {threads} "
-        "--jinja --no-warmup",
+        command="llama-server --model {file} --alias {name} --parallel {parallel} --threads {threads} --jinja --no-warmup",
+        socket_args="--host {socket}",
         context_args="--ctx-size {total_context}",
         slot_args="--slot-save-path {slot_folder}",
         shared_cache_env={"LLAMA_ARG_KV_UNIFIED": "1"},
@@ -118,7 +122,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         install="install llama.cpp",
     ),
     "sglang": Preset(
-        command="python3 -m sglang.launch_server --model-path {file} --revision {revision} --host {host} --port {port} "
+        command="python3 -m sglang.launch_server --model-path {file} --revision {revision} "
         "--served-model-name {name} --enable-cache-report --enable-metrics",
         priority_args="--enable-priority-scheduling --default-priority-value 0",
         tool_args="--tool-call-parser",
@@ -143,7 +147,8 @@ PRESETS: Final[Mapping[str, Preset]] = {
         install="install SGLang",
     ),
     "transformers": Preset(
-        command="transformers serve {file} --host {host} --port {port}",
+        command="transformers serve {file}",
+        socket_args="--host {socket}",  # see python_site/sitecustomize.py
         context_args="--max-model-len {context}",
         served_name="{file}",
         pinned_file="{file}@{revision}",
@@ -156,8 +161,8 @@ PRESETS: Final[Mapping[str, Preset]] = {
         install='pip install "transformers[serving]" torch',
     ),
     "vllm": Preset(
-        command="vllm serve {file} --revision {revision} --host {host} --port {port} --served-model-name {name} "
-        "--enable-prompt-tokens-details",
+        command="vllm serve {file} --revision {revision} --served-model-name {name} --enable-prompt-tokens-details",
+        socket_args="--uds {socket}",
         context_args="--max-model-len {context}",
         default_args="--max-num-seqs {parallel}",
         fit_context_args="--max-model-len -1",
@@ -190,8 +195,8 @@ PRESETS: Final[Mapping[str, Preset]] = {
         install="pip install vllm",
     ),
     "whisper.cpp": Preset(
-        command=f"whisper-server --model {{file}} --host {{host}} --port {{port}} --threads {{threads}} --language auto "
-        f"--inference-path {TRANSCRIPTIONS}",
+        command=f"whisper-server --model {{file}} --threads {{threads}} --language auto --inference-path {TRANSCRIPTIONS}",
+        port_args=f"--host {{host}} --port {{port}} {PATH_KEY_FLAG} /{{key}}",
         routes=frozenset({TRANSCRIPTIONS}),
         parallel=1,
         start_s=0.5,  # loading 464 MB takes 0.3 s in all in ggml-org/whisper.cpp#456; the rest is for the process and its first probe

@@ -16,6 +16,7 @@ from typing import Final
 
 import psutil
 
+from roost.worker.engines.command.address import ServerAddress
 from roost.worker.engines.command.command_line import CommandLine
 from roost.worker.engines.logs import ModelLog
 from roost.worker.engines.process.child_process import EXIT_POLL_S, OutputPipe, describe_exit
@@ -154,11 +155,14 @@ class ServerProcess:
                 }
         return sizes
 
-    def listens_on(self, port: int) -> bool:
-        """Return whether a process in the server's process tree listens on `port`. False for a server that runs in a container. Blocks."""
+    def listens_on(self, address: ServerAddress) -> bool:
+        """Return whether a process in the server's process tree listens on `address`. False for one in a container. Blocks."""
         for process in self._tree():
             with suppress(psutil.Error):
-                if any(each.status == psutil.CONN_LISTEN and each.laddr.port == port for each in process.net_connections("tcp")):
+                if address.socket_path:
+                    if any(str(each.laddr) == address.socket_path for each in process.net_connections("unix")):
+                        return True
+                elif any(each.status == psutil.CONN_LISTEN and each.laddr.port == address.port for each in process.net_connections("tcp")):
                     return True
         return False
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import httpx
@@ -31,6 +32,7 @@ from roost.worker.engines.command.vllm.cache_servers import CacheServers
 from roost.worker.engines.command.vllm.spare_child import KEY
 from roost.worker.engines.command.vllm.spares import Spares, without_key
 from roost.worker.engines.context import EngineContext
+from roost.worker.engines.upstream.server import Server
 from roost.worker.tasks import task_scope
 
 USAGE_ERROR: Final = 2  # argparse's exit code
@@ -61,12 +63,12 @@ class ReadyServer:
 
 @dataclass(frozen=True, slots=True)
 class ServerStartRequest:
-    """A server to start. `client` reaches it at `root`. `held` takes what must be released after the server has ended."""
+    """A server to start. `client` reaches it at `server`. `held` takes what must be released after the server has ended."""
 
     spec: ModelSpec
     line: CommandLine
     client: httpx.AsyncClient
-    root: httpx.URL
+    server: Server
     held: ExitStack
 
 
@@ -164,6 +166,8 @@ class ServerStarter:
     async def _attempt(self, request: ServerStartRequest, speedups: Sequence[VllmSpeedup], clock: _AttemptClock) -> tuple[ReadyServer, str]:
         """Start the server with those of `speedups` that are available. If that fails, stop it again and also return why."""
         spec, arguments, launch = request.spec, request.line.command[1:], self._launch(request.spec, request.line)
+        if request.server.socket_path:  # an earlier attempt may have left it behind
+            Path(request.server.socket_path).unlink(missing_ok=True)  # noqa: ASYNC240
         connector, scope, spare = tuple[str, ...](), "", None
         if self.cache is not None and VllmSpeedup.LMCACHE in speedups and (scope := await self._scope(spec)):
             connector = await self.cache.server_for(spec.name).connector_arguments(launch)
@@ -212,7 +216,7 @@ class ServerStarter:
         limit_s = self._context.trial_timeout_s(request.spec)
         async with task_scope() as tasks:
             watching = tasks.create_task(watch_downloads(server.process, clock.discount))
-            probing = wait_ready(server.process, request.client, request.root, request.line.ready_path, timeout_s)
+            probing = wait_ready(server.process, request.client, request.server, request.line.ready_path, timeout_s)
             why = await (unless_stalled(server.process, probing, lambda: clock.elapsed_s > limit_s) if server.speedups else probing)
             watching.cancel()
         return why

@@ -11,6 +11,7 @@ import httpx
 from roost.worker.engines.command.declaration import PORT_IS_READY
 from roost.worker.engines.command.freeze_check import BUSY_DISK_BYTES_S
 from roost.worker.engines.command.server_process import ProcessUse, ServerProcess
+from roost.worker.engines.upstream.server import Server
 from roost.worker.tasks import task_scope
 from roost.worker.timeouts import cpu_slowdown
 
@@ -26,23 +27,21 @@ PROGRESS_CPU_S: Final = 0.2  # a waiting server's timers use less in STALL_S
 _WRONG_PATH: Final = (401, 403, 404, 405)
 
 
-async def wait_ready(process: ServerProcess, client: httpx.AsyncClient, root: httpx.URL, path: str, timeout_s: float) -> str:
+async def wait_ready(process: ServerProcess, client: httpx.AsyncClient, server: Server, path: str, timeout_s: float) -> str:
     """Poll GET `path` until the model server is ready, and return "". If the server exits or time runs out, return the reason."""
     now = asyncio.get_running_loop().time
     began_at = path_ok_at = now()
     while not process.ended.done():
-        status = await _probe(client, root, path, min(PROBE_TIMEOUT_S, timeout_s))
+        status = await _probe(client, server, path, min(PROBE_TIMEOUT_S, timeout_s))
         if 200 <= status < 300 and not process.ended.done():
             return ""
         path_ok_at = path_ok_at if status in _WRONG_PATH else now()
         if now() - path_ok_at >= min(WRONG_PATH_S, timeout_s):
             return f"its server responds to GET {path} with {status}; set options.ready_path"
         if now() - began_at >= timeout_s:
-            seen = (
-                f"GET {path} returns {status} (options.ready_path)"
-                if status
-                else f"nothing responds on port {root.port or 80} of {root.host}"
-            )
+            root = httpx.URL(server.root_url)
+            place = server.socket_path or f"port {root.port or 80} of {root.host}"
+            seen = f"GET {path} returns {status} (options.ready_path)" if status else f"nothing responds on {place}"
             return f"its server was not ready within {timeout_s:g} s (options.ready_timeout_s): {seen}"
         await asyncio.wait({process.ended}, timeout=min(MAX_POLL_S, max(MIN_POLL_S, POLL_SHARE * (now() - began_at))))
     return f"{process.ended.result()} before it was ready"
@@ -76,14 +75,21 @@ async def watch_downloads(process: ServerProcess, on_download: Callable[[float],
         before = sizes
 
 
-async def _probe(client: httpx.AsyncClient, root: httpx.URL, path: str, timeout_s: float) -> int:
+async def _connect(server: Server) -> asyncio.StreamWriter:
+    if server.socket_path:
+        return (await asyncio.open_unix_connection(server.socket_path))[1]
+    root = httpx.URL(server.root_url)
+    return (await asyncio.open_connection(root.host, root.port or 80))[1]
+
+
+async def _probe(client: httpx.AsyncClient, server: Server, path: str, timeout_s: float) -> int:
     """Return the status of the readiness check, or 0 without a response."""
     try:
         async with asyncio.timeout(timeout_s):
             if path == PORT_IS_READY:
-                (await asyncio.open_connection(root.host, root.port or 80))[1].close()
+                (await _connect(server)).close()
                 return httpx.codes.OK
-            async with client.stream("GET", f"http://{root.netloc.decode()}{path}") as response:
+            async with client.stream("GET", f"{server.root_url}{path}") as response:
                 return response.status_code
     except OSError, httpx.HTTPError:
         return 0

@@ -1,6 +1,6 @@
 """The child process that runs llama.cpp's server. Only the llama-server engine starts it.
 
-It listens on loopback and requires an API key that the worker generates. It exits when stdin closes.
+It listens on a private Unix socket, or else on loopback, and requires an API key that the worker generates. It exits when stdin closes.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters = xllamacpp.CommonParams()
     parameters.model.path = get_str(command, "path")
     parameters.mmproj.path, parameters.mmproj_use_gpu = get_str(command, "mmproj"), layers != 0
-    parameters.hostnames, parameters.port, parameters.api_keys = [HOST], 0, [get_str(command, "key")]
+    parameters.hostnames, parameters.port, parameters.api_keys = [str(command.get("socket") or HOST)], 0, [get_str(command, "key")]
     parameters.ui, parameters.endpoint_slots, parameters.slot_save_path = False, True, get_str(command, "slot_folder")
     parameters.n_parallel = parallel
     parameters.n_ctx = int(str(command.get("cache_tokens", 0))) or parallel * get_int(command, "context_tokens")

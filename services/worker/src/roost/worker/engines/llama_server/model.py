@@ -8,7 +8,7 @@ import re
 import secrets
 import ssl
 from collections.abc import Awaitable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -55,11 +55,12 @@ from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.exact_prompt import hooked_file_template, with_hook
 from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots
+from roost.worker.engines.socket_folder import SOCKET_NAME, new_socket_folder
 from roost.worker.engines.upstream.client import ServerOwner
 from roost.worker.engines.upstream.errors import is_compute_error
 from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.server import SOCKET_URL, Server
 from roost.worker.engines.upstream.watch import ServerWatch
 from roost.worker.kvcache.layout import SlotLayout
 
@@ -75,6 +76,34 @@ def adapter_fields(index: int | None) -> Mapping[str, object]:
     "No adapter" is sent as adapter 0 with scale 0. With an empty list, llama.cpp would reuse the previous adapter's KV cache.
     """
     return {"lora": [{"id": index or 0, "scale": 0.0 if index is None else 1.0}]}
+
+
+def _new_socket(held: ExitStack) -> str:
+    """Return a path for the server's socket, or "" if there is no place for one. It then listens on loopback, behind its key."""
+    with suppress(OSError):
+        return str(new_socket_folder(held) / SOCKET_NAME)
+    return ""
+
+
+def _server_at(address: str, spec: ModelSpec) -> Server:
+    socket_path = address.partition("unix://")[2]
+    root_url = SOCKET_URL if socket_path else address
+    return replace(Server.of(spec, source=f"{root_url}/v1#{spec.name}"), timeout_s=MAX_WAIT_S, socket_path=socket_path)
+
+
+def _client_of(server: Server, key: str, spec: ModelSpec) -> httpx.AsyncClient:
+    transport = httpx.AsyncHTTPTransport(
+        verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),  # the child uses no TLS, and reading the default CA certificates takes 20 ms
+        limits=httpx.Limits(max_connections=None, max_keepalive_connections=spec.max_parallel),
+        uds=server.socket_path or None,
+    )
+    return httpx.AsyncClient(
+        base_url=server.root_url,
+        headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
+        timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),
+        trust_env=False,  # never use a proxy to reach the child
+        transport=transport,
+    )
 
 
 class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
@@ -100,6 +129,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         self._embeds = self._generates_with_embeddings = True
         self._is_reranker = self._has_pooling = False
         self._folder: SlotFolder | None = None
+        self._socket_folder = ExitStack()
         self._slots: ServerSlots | None = None
         self._adapter_models: dict[AdapterFile, OpenAIModel] = {}
         self._loaded_adapters = NO_ADAPTERS
@@ -133,7 +163,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             self._folder = folder = self._store.new_folder()
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"cannot create a folder for its KV caches: {error}") from error
-        command = load_command(self._spec, path, header, threads)
+        command = {**load_command(self._spec, path, header, threads), "socket": _new_socket(self._socket_folder)}
         self._has_pooling, self._generates_with_embeddings = bool(command["pooling"]), bool(command["embeds"])
         self._embeds = self._has_pooling or (self._generates_with_embeddings if self._spec.embeds is None else self._spec.embeds)
         try:
@@ -145,26 +175,19 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
                 fix = 'if it belongs to another model, move it away, or give a found model the setting options.mmproj=""'
                 raise ModelLoadFailed(self._spec.name, f"its projector {self._spec.mmproj} does not load; {fix} ({error.why})") from error
             raise
-        address = get_str(ready, "address")
         self.size_report, self.gpu_count = parse_sizes(get_str(ready, "sizes")), get_int(ready, "gpu_count")
-        self._client = httpx.AsyncClient(
-            base_url=address,
-            headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
-            timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),
-            limits=httpx.Limits(max_connections=None, max_keepalive_connections=self._spec.max_parallel),
-            trust_env=False,  # never use a proxy to reach the child
-            verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),  # the child uses no TLS, and reading the default CA certificates takes 20 ms
-        )
-        server = replace(Server.of(self._spec, source=f"{address}/v1#{self._spec.name}"), timeout_s=MAX_WAIT_S)
+        server = _server_at(get_str(ready, "address"), self._spec)
+        self._client = _client_of(server, key, self._spec)
         can_chat = bool(self._spec.options.get("chat_template") or header.metadata.get(CHAT_TEMPLATE))
         dialect = LlamaServer(server, get_str(ready, "fingerprint"), header.vocabulary, can_chat=can_chat)
-        pool = ConnectionPool(address, (("authorization", f"Bearer {key}"),), shares_cores=not _is_on_gpu(self._spec))
+        headers = (("authorization", f"Bearer {key}"),)
+        pool = ConnectionPool(server.root_url, headers, shares_cores=not _is_on_gpu(self._spec), socket_path=server.socket_path)
         if files := self._spec.adapter_files:
             server = replace(server, fields=adapter_fields(None))
         watch = ServerWatch(server, self._client)
         if "pooling" not in self._spec.options:
             lend = partial(self._process.lend_file, Path(get_str(ready, "borrowed_path")))
-            calls = SlotCalls(self._spec.name, folder, self._client, address, watch, lend)
+            calls = SlotCalls(self._spec.name, folder, self._client, server.root_url, watch, lend)
             self._slots = ServerSlots(self._spec.replica_name, self._store, calls, _slot_layout(self._spec, header, draft_token_bytes))
         cache_fingerprint = f"{dialect.fingerprint};speculative={MTP}" if mtp_tokens_of(self._spec) else dialect.fingerprint
         slots = None if self._slots is None else AdapterSlots(self._slots, cache_fingerprint, server.fields)
@@ -262,6 +285,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
                 await self._client.aclose()
             if self._folder is not None:
                 self._folder.close()
+            self._socket_folder.close()
 
     # --- ProcessClient ---
 

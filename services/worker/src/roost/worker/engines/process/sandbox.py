@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import re
 import resource
 import runpy
 import signal
@@ -36,6 +37,7 @@ _PREFIXES: Final = (
     *("LLAMA_", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_"),
     *GPU_PREFIXES,
 )
+_SECRET: Final = re.compile(r"(?:^|_)(?:(?:API)?KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIALS?|AUTH)(?:_|$)", re.IGNORECASE)
 
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 _PR_SET_NO_NEW_PRIVS: Final = 38
@@ -53,7 +55,13 @@ def sandboxed_command(module: str, *arguments: str) -> list[str]:
 
 def filter_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Filter an environment to the variables that a model process may see."""
-    return {name: value for name, value in environment.items() if name in _NAMES or name.startswith(_PREFIXES)}
+    known = (name for name in environment if name in _NAMES or name.startswith(_PREFIXES))
+    return {name: environment[name] for name in known if not is_secret_name(name)}
+
+
+def is_secret_name(name: str) -> bool:
+    """Return whether a variable's name says that it holds a credential, as LLAMA_API_KEY does."""
+    return _SECRET.search(name) is not None
 
 
 def die_with_parent(parent_pid: int) -> None:

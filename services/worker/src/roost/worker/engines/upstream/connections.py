@@ -41,12 +41,12 @@ async def open_client(spec: ModelSpec, environment: Mapping[str, str]) -> httpx.
 
 def new_client(spec: ModelSpec, server: Server, headers: Mapping[str, str], proxy: str | None = None) -> httpx.AsyncClient:
     """Create a client that sends `headers` with each request. Raises ModelLoadFailed if the CA certificates are unusable."""
+    limits = httpx.Limits(max_connections=2 * spec.max_parallel + 2, keepalive_expiry=KEEPALIVE_S)
+    certificates = _certificates(spec, is_used=server.base_url.startswith("https:"))
     return httpx.AsyncClient(
         headers={"Accept-Encoding": "identity", **headers},  # compression does not pay for streamed tokens
         timeout=httpx.Timeout(server.timeout_s, connect=CONNECT_TIMEOUT_S),
-        limits=httpx.Limits(max_connections=2 * spec.max_parallel + 2, keepalive_expiry=KEEPALIVE_S),
-        verify=_certificates(spec, is_used=server.base_url.startswith("https:")),
-        proxy=proxy,
+        transport=httpx.AsyncHTTPTransport(verify=certificates, limits=limits, proxy=proxy, uds=server.socket_path or None),
         trust_env=False,
         event_hooks={"request": async_redirect_hooks(server.base_url, is_confined=spec.is_confined)},
     )

@@ -7,6 +7,7 @@ redirects.
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import Callable
 from typing import Final, cast
@@ -17,6 +18,7 @@ import httptools
 from roost.relay.messages import Headers
 
 CONNECT_TIMEOUT_S: Final = 5.0
+BACKLOG_RETRY_S: Final = 0.005
 IDLE_S: Final = 1.5  # below the keep-alive timeout of common servers
 MAX_BUFFERED_BYTES: Final = 256 * 1024  # of a response; beyond it the server has to wait for the reader
 MAX_HEAD_BYTES: Final = 256 * 1024
@@ -190,12 +192,15 @@ class _Connection(asyncio.Protocol):
 class ConnectionPool:
     """Keep-alive HTTP connections to the host of `url`, bounded by the worker's concurrency limit. `headers` go with every request.
 
-    `shares_cores`: the server computes on the cores that this process runs on.
+    `shares_cores`: the server computes on the cores that this process runs on. `socket_path`: a Unix socket that replaces the host.
     """
 
-    def __init__(self, url: str, headers: Headers, tls: ssl.SSLContext | None = None, *, shares_cores: bool = False) -> None:
+    def __init__(
+        self, url: str, headers: Headers, tls: ssl.SSLContext | None = None, *, shares_cores: bool = False, socket_path: str = ""
+    ) -> None:
         parts = urlsplit(url)
         self._host, self._port = parts.hostname or "", parts.port or (80 if tls is None else 443)
+        self._socket_path = socket_path
         self._tls = tls
         self._shares_cores = shares_cores
         self._fixed = _header_lines((("host", parts.netloc.rpartition("@")[2].encode("idna").decode()), _IDENTITY, *headers))
@@ -238,11 +243,24 @@ class ConnectionPool:
     async def _connect_and_send(self, exchange: Exchange, head: bytes, body: bytes) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                _, connection = await self._loop.create_connection(lambda: _Connection(self), self._host, self._port, ssl=self._tls)
+                connection = await self._connect()
         except OSError as error:  # includes TimeoutError and TLS errors
             exchange.fail(ConnectFailed(str(error) or f"no connection within {CONNECT_TIMEOUT_S:g} s"))
         else:
             connection.send(exchange, head, body)
+
+    async def _connect(self) -> _Connection:
+        if not self._socket_path:
+            return (await self._loop.create_connection(lambda: _Connection(self), self._host, self._port, ssl=self._tls))[1]
+        while True:
+            with socket.socket(socket.AF_UNIX) as link:
+                link.setblocking(False)
+                try:
+                    link.connect(self._socket_path)
+                except BlockingIOError:  # the server's backlog is full. Unlike TCP, the kernel does not try again
+                    await asyncio.sleep(BACKLOG_RETRY_S)
+                else:
+                    return (await self._loop.create_unix_connection(lambda: _Connection(self), sock=socket.socket(fileno=link.detach())))[1]
 
     def give_back(self, connection: _Connection) -> None:
         """Keep a connection for the next request."""

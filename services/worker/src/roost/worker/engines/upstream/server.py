@@ -14,6 +14,7 @@ from roost.relay.messages import Headers
 
 DEFAULT_TIMEOUT_S: Final = config.DEFAULT_TIMEOUT_S  # the longest silence; some servers load the model first
 DEFAULT_FIRST_OUTPUT_TIMEOUT_S: Final = 3600.0  # a response that is not streamed is silent until its end
+SOCKET_URL: Final = "http://localhost"  # of a server on a Unix socket
 DEFAULT_CHECK_TIMEOUT_S: Final = 5.0  # even a busy server lists its models in milliseconds
 
 
@@ -32,6 +33,8 @@ class Server:
     first_output_timeout_s: float = DEFAULT_FIRST_OUTPUT_TIMEOUT_S  # replaces `timeout_s` until a request's first output
     kind: str = ""  # what its preset or command starts, such as "vllm"
     cache_scope: str = ""  # joins each request's salt, if the server's KV caches outlive it
+    socket_path: str = ""  # the Unix socket to connect to, instead of the URL's host
+    secret_path: str = ""  # the start of the URL's path, if that serves as the server's key
 
     @classmethod
     def of(cls, spec: ModelSpec, source: str = "") -> Server:
@@ -48,7 +51,7 @@ class Server:
 
     def __str__(self) -> str:
         """Return the URL without credentials."""
-        return without_secrets(self.base_url)
+        return f"unix://{self.socket_path}" if self.socket_path else without_secrets(self.base_url.replace(self.secret_path, ""))
 
     @property
     def root_url(self) -> str:

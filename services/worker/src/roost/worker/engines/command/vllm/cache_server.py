@@ -1,4 +1,4 @@
-"""Run an LMCache server on loopback, which keeps the KV caches of vLLM's conversations in RAM while their models are swapped out."""
+"""Run an LMCache server on private sockets, which keeps the KV caches of vLLM's conversations in RAM while their models are swapped out."""
 
 from __future__ import annotations
 
@@ -6,19 +6,20 @@ import asyncio
 import json
 import re
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any, Final
 
 import httpx
 
-from roost.cluster.errors import ModelLoadFailed
 from roost.service.telemetry.logs import get_logger
-from roost.worker.engines.command.command_line import DEFAULT_HOST
 from roost.worker.engines.command.crash_backoff import FIRST_DELAY_S, MAX_DELAY_S, STABLE_S
 from roost.worker.engines.command.launch import DEFAULT_STOP_TIMEOUT_S, Launch
-from roost.worker.engines.command.ports import reserve_free_port
+from roost.worker.engines.command.python_site import sitecustomize
 from roost.worker.engines.command.startup import wait_ready
 from roost.worker.engines.command.vllm.spares import IMPORT_TIMEOUT_S, in_vllm_python
 from roost.worker.engines.logs import ModelLog
+from roost.worker.engines.socket_folder import SOCKET_NAME, new_socket_folder
+from roost.worker.engines.upstream.server import SOCKET_URL, Server
 
 CONNECTOR_FLAG: Final = "--kv-transfer-config"
 OVERHEAD_BYTES: Final = 500_000_000  # of the server, beside its cache
@@ -28,13 +29,18 @@ HEARTBEAT_S: Final = 2.0  # vLLM stops waiting for a dead server within twice th
 CALL_TIMEOUT_S: Final = 20.0  # of vLLM's calls to the server
 HUNG_S: Final = 60.0
 HEALTH: Final = "/healthcheck"
-# Any local user can read the server's environment over HTTP, so it gets no other variable of the worker.
+# It serves every model, so it gets none of one model's variables.
 _INHERITED: Final = ("PATH", "HOME", "TMPDIR", "LANG", "LD_LIBRARY_PATH", "PYTHONPATH", "PYTHONUNBUFFERED", "VIRTUAL_ENV", "CONDA_PREFIX")
 _ENVIRONMENT: Final = {"CUDA_VISIBLE_DEVICES": "-1", "HIP_VISIBLE_DEVICES": "-1"}
 NO_USAGE_REPORTS: Final = {"LMCACHE_TRACK_USAGE": "false"}
-# Undoes what a wrapper script has exported, and keeps the working folder out of the module path.
-_MAIN: Final = """import json, os, sys
+CACHE_SOCKET: Final = "cache"  # LMCache appends a colon and the port to this name
+CACHE_PORT: Final = 1
+# Undoes what a wrapper script has exported, and keeps the working folder out of the module path. LMCache has no authentication, and its
+# server binds only TCP addresses. So it gets paths as hosts, which are turned into Unix sockets here; otherwise it would fail to bind.
+_MAIN: Final = """import json, os, runpy, sys
 os.environ.clear(); os.environ.update(json.loads(sys.argv.pop(1))); sys.path[:] = filter(None, sys.path)
+runpy.run_path(sys.argv.pop(1))["accept_socket_as_host"]()
+import zmq; bind = zmq.Socket.bind; zmq.Socket.bind = lambda self, url: bind(self, url.replace("tcp:///", "ipc:///"))
 from lmcache.cli.main import main; main()"""
 
 _REFUSAL: Final = re.compile(r"chunk size (\d+) must be a multiple of required chunk alignment (\d+)")
@@ -51,7 +57,7 @@ class CacheServer:
         self._output, self._lines_read = ModelLog(), 0
         self._resized = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self._port = 0  # while it is up
+        self._folder: Path | None = None  # of its sockets, while it is up
         self._has_settled = asyncio.Event()  # it is not starting
         self._failed: set[tuple[str, str]] = set()
 
@@ -68,10 +74,11 @@ class CacheServer:
         """Wait for a start that is under way. Return the arguments that connect a vLLM to the server, or none if that is down."""
         self.start(vllm)
         await self._has_settled.wait()
-        if not self._port:
+        if self._folder is None:
             return ()
         # With "engine_driven", vLLM copies through RAM. The server would otherwise map vLLM's GPU memory, and keep it after a crash.
-        settings = {"host": f"tcp://{DEFAULT_HOST}", "port": self._port, "mp_transfer_mode": "engine_driven", "save_decode_cache": True}
+        settings: dict[str, object] = {"host": f"ipc://{self._folder / CACHE_SOCKET}", "port": CACHE_PORT}
+        settings |= {"mp_transfer_mode": "engine_driven", "save_decode_cache": True}
         settings |= {"heartbeat_interval": HEARTBEAT_S, "mq_timeout": CALL_TIMEOUT_S}
         connector = {
             "kv_connector": "LMCacheMPConnector",
@@ -97,7 +104,7 @@ class CacheServer:
     async def resize(self, size_bytes: int) -> None:
         """Restart the server with another size, which empties it. Return once it has given up its memory."""
         self._size_bytes = size_bytes
-        if self._port:
+        if self._folder is not None:
             self._has_settled.clear()
             self._resized.set()
             await self._has_settled.wait()
@@ -111,19 +118,19 @@ class CacheServer:
             await asyncio.wait({self._task})
 
     async def _run(self, launch: Launch, program: tuple[str, str]) -> None:
-        """Keep the server running on the same ports, where running vLLM servers find it again."""
+        """Keep the server running on the same sockets, where running vLLM servers find it again."""
         try:
             with ExitStack() as held:
-                ports = [reserve_free_port(DEFAULT_HOST, "LMCache", held) for _ in range(2)]
-                why, ran_s = await self._serve(launch, *ports)
+                folder = new_socket_folder(held)
+                why, ran_s = await self._serve(launch, folder)
                 delay_s = 0.0 if ran_s else None
                 while delay_s is not None:
                     delay_s = FIRST_DELAY_S if ran_s >= STABLE_S else min(MAX_DELAY_S, max(FIRST_DELAY_S, 2 * delay_s))
                     if not self._resized.is_set():
                         log.warning("lmcache_lost", why=why, restart_in_s=delay_s)
                         await asyncio.sleep(delay_s)
-                    why, ran_s = await self._serve(launch, *ports)
-        except (OSError, ModelLoadFailed) as error:
+                    why, ran_s = await self._serve(launch, folder)
+        except OSError as error:
             why = str(error)
         finally:
             self._has_settled.set()
@@ -131,25 +138,28 @@ class CacheServer:
         fix = "install lmcache in vLLM's environment and reload the models, or leave out --lmcache-memory"
         log.warning("lmcache_unavailable", program=launch.program, why=why, fix=fix)
 
-    async def _serve(self, launch: Launch, port: int, http_port: int) -> tuple[str, float]:
+    async def _serve(self, launch: Launch, folder: Path) -> tuple[str, float]:
         """Run the server until it is lost. Return why, and the seconds for which it was up. Raises OSError."""
-        flags = f"--host {DEFAULT_HOST} --port {port} --http-host {DEFAULT_HOST} --http-port {http_port} --chunk-size {self.chunk_tokens}"
+        flags = f"--port {CACHE_PORT} --chunk-size {self.chunk_tokens}"
         flags += f" --l1-size-gb {(self._size_bytes - OVERHEAD_BYTES) / 2**30:.4f} --eviction-policy LRU"
         flags += " --supported-transfer-mode engine_driven --disable-observability"
-        output, root, now = self._output, httpx.URL(f"http://{DEFAULT_HOST}:{http_port}"), asyncio.get_running_loop().time
+        root = Server(SOCKET_URL, "", HUNG_S, HUNG_S, lists_all=False, socket_path=str(folder / SOCKET_NAME))
+        arguments = ("server", "--host", str(folder / CACHE_SOCKET), "--http-host", root.socket_path, *flags.split())
+        output, now = self._output, asyncio.get_running_loop().time
         output.begin_run("LMCache")
         self._has_settled.clear()
         self._resized.clear()
         with ExitStack() as held:
-            launcher = in_vllm_python("-c", _MAIN, json.dumps(dict(launch.environment)), "server", *flags.split())
+            launcher = in_vllm_python("-c", _MAIN, json.dumps(dict(launch.environment)), sitecustomize.__file__, *arguments)
             process = launch.start((), output, held, launcher=launcher)
             try:
-                async with httpx.AsyncClient(trust_env=False, verify=False) as client:  # noqa: S501 - no TLS, so load no certificates
+                transport = httpx.AsyncHTTPTransport(uds=root.socket_path, verify=False)  # no TLS, so load no certificates
+                async with httpx.AsyncClient(trust_env=False, transport=transport) as client:
                     if why := await wait_ready(process, client, root, HEALTH, IMPORT_TIMEOUT_S):
                         await process.stop()
                         return output.with_last_lines(why), 0.0
                     log.info("lmcache_ready", size_bytes=self._size_bytes)
-                    self._port, up_at = port, now()
+                    self._folder, up_at = folder, now()
                     self._has_settled.set()
                     resized: asyncio.Future[Any] = asyncio.ensure_future(self._resized.wait())
                     held.callback(resized.cancel)
@@ -159,7 +169,7 @@ class CacheServer:
                     ended = process.ended.result().removeprefix(launch.program) if process.ended.done() else " has stopped responding"
                     return f"the LMCache server{ended}", now() - up_at
             finally:
-                self._port = 0
+                self._folder = None
                 if not self._resized.is_set():  # otherwise it starts again at once
                     self._has_settled.set()
                 process.kill()

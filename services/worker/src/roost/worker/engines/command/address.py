@@ -1,0 +1,47 @@
+"""Choose where a model's server listens, and the key that it demands, so that only its worker can call it."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Final
+
+from roost.cluster.catalogue import ModelSpec
+from roost.worker.engines.command.command_line import CommandLine, root_url_of
+from roost.worker.engines.command.ports import reserve_port
+from roost.worker.engines.command.presets import PATH_KEY_FLAG
+from roost.worker.engines.socket_folder import SOCKET_NAME, new_socket_folder
+from roost.worker.engines.upstream.connections import authorization
+from roost.worker.engines.upstream.server import SOCKET_URL, Server
+
+KEY_BYTES: Final = 32
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerAddress:
+    """The values of `{socket}`, `{port}` and `{key}`. The worker calls the socket if there is one. Paths begin with `secret_path`."""
+
+    socket_path: str
+    port: int
+    key: str
+    secret_path: str
+
+    def server(self, spec: ModelSpec, served_name: str) -> Server:
+        """Return the server as its clients need it."""
+        root_url = SOCKET_URL if self.socket_path else root_url_of(spec, self.port)
+        server = Server.of(spec, f"{root_url}{self.secret_path}/v1#{served_name}")
+        return replace(server, socket_path=self.socket_path, secret_path=self.secret_path)
+
+
+def reserve_address(spec: ModelSpec, template: CommandLine, environment: Mapping[str, str], held: ExitStack) -> ServerAddress:
+    """Reserve what the command line's placeholders need, until `held` is closed. Raises ModelLoadFailed, OSError."""
+    socket_path = str(new_socket_folder(held) / SOCKET_NAME) if template.uses("socket") else ""
+    port = reserve_port(spec, held) if template.uses("port") or not socket_path else 0
+    key = secrets.token_hex(KEY_BYTES)
+    if (PATH_KEY_FLAG, "/{key}") in pairwise(template.command):
+        return ServerAddress(socket_path=socket_path, port=port, key=key, secret_path=f"/{key}")
+    own_key = authorization(spec, environment).get("Authorization", "").removeprefix("Bearer ")
+    return ServerAddress(socket_path=socket_path, port=port, key=own_key or key, secret_path="")

@@ -1,0 +1,136 @@
+"""Only its worker can call a started server, which inherits no secret that it does not need. The servers here are stand-ins."""
+
+import asyncio
+import json
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+from gpu_worker import preset, seen_by
+from server_worker import STAND_IN, complete, stand_in, worker_with
+
+from roost.cluster.catalogue import parse_catalogue
+from roost.worker.engines.command.address import reserve_address
+from roost.worker.engines.command.command_line import template_of
+from roost.worker.engines.command.environment import server_environment
+from roost.worker.engines.socket_folder import new_socket_folder
+from roost.worker.engines.upstream.pool import ConnectionPool
+
+LOCAL = 'preset = "vllm"\nsource = "path:/weights"\n'
+NEEDED = dict.fromkeys(
+    ("CUDA_HOME", "NCCL_DEBUG", "VLLM_MAX_TOKENS_PER_EXPERT", "LD_LIBRARY_PATH", "https_proxy", "CC", "HF_HOME", "TRITON_CACHE_DIR"), "x"
+)
+SECRETS = dict.fromkeys(("HF_TOKEN", "DATABASE_URL", "OPENAI_API_KEY", "VLLM_PROD", "OLLAMA_API_KEY", "ROOST_TOKEN"), "secret")
+
+
+def spec_of(entry):
+    return parse_catalogue(f"[models.a]\n{entry}", "models.toml").get("a")
+
+
+@pytest.mark.parametrize(
+    ("entry", "passed"),
+    [
+        (LOCAL, set()),
+        ('preset = "llama.cpp"\nsource = "hf:org/repo/file.gguf"', set()),
+        ('command = ["bin/serve", "{port}", "/models/a"]', set()),
+        ('preset = "vllm"\nsource = "hf:org/repo"', {"HF_TOKEN"}),
+        (f'{LOCAL}args = ["--tokenizer", "org/repo"]', {"HF_TOKEN"}),
+        ('command = ["llama-server", "--port", "{port}", "-hf", "org/repo:Q4_K_M"]', {"HF_TOKEN"}),
+        ('command = ["docker", "run", "-e", "OPENAI_API_KEY", "-e", "ROOST_TOKEN", "image", "{port}"]', {"OPENAI_API_KEY"}),
+        (f'{LOCAL}options.api_key_env = "VLLM_PROD"', {"VLLM_PROD"}),
+        (f'{LOCAL}options.env = {{ DB = "${{DATABASE_URL}}", OWN = "${{ROOST_TOKEN}}" }}', {"DB"}),
+    ],
+)
+def test_a_server_gets_what_its_runtime_reads_and_only_the_secrets_that_its_entry_needs(entry, passed):
+    spec = spec_of(entry)
+    environment = server_environment(spec, template_of(spec), NEEDED | SECRETS, {"VLLM_PROD"})
+    assert NEEDED.items() <= environment.items()
+    assert {name for name, value in environment.items() if value == "secret"} == passed
+
+
+async def test_another_models_key_is_withheld_whatever_its_name(tmp_path, monkeypatch):
+    monkeypatch.setenv("VLLM_PROD", "secret")
+    monkeypatch.setenv("VLLM_LOGGING_LEVEL", "DEBUG")
+    other = '[models.other]\nsource = "http://127.0.0.1:1/v1"\noptions.api_key_env = "VLLM_PROD"\n'
+    async with worker_with(tmp_path, stand_in("a", tmp_path) + other) as running:
+        seen = await seen_by(running, "a")
+    assert ("VLLM_PROD" in seen["env"], seen["env"]["VLLM_LOGGING_LEVEL"]) == (False, "DEBUG")
+    assert seen["key"] == f"Bearer {seen['env']['LLAMA_API_KEY']}" == f"Bearer {seen['env']['VLLM_API_KEY']}"
+
+
+@pytest.mark.parametrize("kind", ["vllm", "transformers"])
+async def test_a_presets_server_opens_no_port_and_its_private_folder_goes_with_it(tmp_path, kind):
+    async with worker_with(tmp_path, preset("a", tmp_path, kind)) as running:
+        process = psutil.Process((await seen_by(running, "a"))["pid"])
+        [folder] = {Path(each.laddr).parent for each in process.net_connections("unix") if each.laddr}
+        assert not process.net_connections("tcp")
+        assert folder.stat().st_mode & 0o777 == 0o700
+    assert not folder.exists()
+
+
+async def test_a_command_may_listen_on_a_socket(tmp_path):
+    async with worker_with(tmp_path, stand_in("a", tmp_path).replace("{port}", "{socket}")) as running:
+        assert json.loads(await complete(running, "a"))["model"] == "a"
+
+
+async def test_sglang_gets_a_key_that_the_list_of_processes_does_not_show(tmp_path):
+    (tmp_path / "sglang").mkdir()
+    (tmp_path / "sglang/launch_server.py").write_text(f"import runpy, sys\nsys.argv[1:1] = ['0']\nrunpy.run_path({STAND_IN!r})\n")
+    (tmp_path / "sitecustomize.py").write_text("import os\nos.environ['OWN_SITE'] = 'ran'\n")
+    options = f'{{ program = "{sys.executable}", env = {{ PYTHONPATH = "{tmp_path}", HF_HUB_OFFLINE = "1" }} }}'
+    async with worker_with(tmp_path, f'[models.a]\npreset = "sglang"\nsource = "hf:org/repo"\noptions = {options}') as running:
+        seen = await seen_by(running, "a")
+        key = seen["key"].removeprefix("Bearer ")
+        assert f"--api-key={key}" in seen["argv"]
+        assert key not in " ".join(psutil.Process(seen["pid"]).cmdline())
+        assert seen["env"]["OWN_SITE"] == "ran"
+
+
+@pytest.mark.parametrize("more", ["options.port = 8123", 'options.host = "127.0.0.2"', 'stop_command = ["docker", "stop", "a"]'])
+def test_an_entry_that_needs_a_port_gets_one_with_a_key(more):
+    line = template_of(spec_of(LOCAL + more))
+    assert (line.uses("socket"), line.uses("port"), line.env["VLLM_API_KEY"]) == (False, True, "{key}")
+
+
+def test_a_container_gets_the_key_from_the_environment():
+    command = template_of(spec_of('command = ["docker", "run", "-p", "127.0.0.1:{port}:8000", "image"]')).command
+    assert "--env=VLLM_API_KEY" in command[2 : command.index("image")]
+    assert "{key}" not in " ".join(command)
+
+
+def test_the_prefix_of_whisper_cpps_routes_is_in_no_message():
+    spec = spec_of('preset = "whisper.cpp"\nsource = "path:/weights.bin"')
+    with ExitStack() as held:
+        address = reserve_address(spec, template_of(spec), {}, held)
+    server = address.server(spec, "a")
+    assert server.root_url.endswith(f"/{address.key}")
+    assert address.key not in str(server)
+
+
+@pytest.mark.parametrize("name", ["long" * 30, "missing/folder"])
+def test_a_temporary_folder_that_cannot_hold_a_socket_is_passed_over(tmp_path, monkeypatch, name):
+    (tmp_path / ("long" * 30)).mkdir()
+    monkeypatch.setenv("TMPDIR", str(tmp_path / name))
+    with ExitStack() as held:
+        assert tmp_path not in new_socket_folder(held).parents
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="macOS refuses connections beyond the backlog")
+async def test_more_requests_at_once_than_a_sockets_backlog_all_arrive():
+    async def respond(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
+        writer.close()
+
+    with ExitStack() as held:
+        path = str(new_socket_folder(held) / "api.sock")
+        async with await asyncio.start_unix_server(respond, path, backlog=1):
+            pool = ConnectionPool("http://localhost", (), socket_path=path)
+            exchanges = [pool.send("GET", "/", (), b"", lambda: None) for _ in range(20)]
+            for exchange in exchanges:
+                while not (exchange.is_complete or exchange.error):
+                    await exchange.changed()
+            pool.close()
+    assert [exchange.status for exchange in exchanges] == [200] * 20
