@@ -19,15 +19,16 @@ import yaml
 
 KUBERNETES = Path(__file__).parent.parent / "deploy" / "kubernetes"
 INSTALLED = Path(os.environ.get("ROOST_TEST_SERVERS") or "~/.cache/roost/test-servers").expanduser() / "kubernetes" / "bin"
+SECRET = "roost-credentials"  # noqa: S105 - only its name
 HEAD = "# Generated from ../chart by `make kubernetes`: do not edit. Customise it with an overlay, or use the chart.\n"
 
 
 def rendered() -> str:
-    """Render the chart with its default values."""
+    """Render the chart with its default values, but without credentials: the user creates that Secret."""
     helm = shutil.which("helm", path=INSTALLED) or shutil.which("helm")
     if helm is None:
         sys.exit("Helm is not installed; put it on PATH, or run: scripts/install_kubernetes.sh")
-    command = [helm, "template", "roost", str(KUBERNETES / "chart"), "--namespace", "roost"]
+    command = [helm, "template", "roost", str(KUBERNETES / "chart"), "--namespace", "roost", "--set", f"credentialsSecret={SECRET}"]
     return HEAD + subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 

@@ -3,6 +3,7 @@
 The cluster has no nodes: Pod Security admits the pods, but none runs. The coordinators are local processes.
 """
 
+import re
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 from fork_server import run, start
 from installed_servers import eventually
-from kube_cluster import CHART, CONTROL_PLANE, control_plane, missing_programs
+from kube_cluster import CHART, CONTROL_PLANE, control_plane, missing_programs, render
 from local_cluster import await_port, clean_environment
 from manual_pages import DOCS, blocks_of
 from unique_ports import free_port
@@ -78,11 +79,20 @@ def test_a_preset_installs_and_upgrades_to_the_defaults_without_warnings(namespa
 
 @pytest.mark.parametrize("helm", HELMS)
 @pytest.mark.sweep(1)
-def test_the_defaults_upgrade_to_every_value_without_warnings(namespace, helm):
+def test_the_defaults_upgrade_to_every_value_without_warnings_and_keep_their_credentials(namespace, helm):
     namespace.run(helm, "install", "roost", CHART)
     await_admitted_pods(namespace)
+    credentials = namespace.get("secret", "roost-credentials")["data"]
     namespace.run(helm, "upgrade", "roost", CHART, "--values", EVERY_VALUE)
+    assert namespace.get("secret", "roost-credentials")["data"] == credentials
     assert namespace.get("ingress", "roost-gateway")["spec"]["tls"][0]["secretName"] == "llm-tls"
+
+
+def test_another_rendering_cannot_replace_the_ca_of_a_running_cluster(namespace):
+    namespace.run("helm", "install", "roost", CHART)
+    credentials = namespace.get("secret", "roost-credentials")["data"]
+    assert namespace.attempt("kubectl", "apply", "--filename=-", given=render("--show-only", "templates/credentials.yaml")).returncode
+    assert namespace.get("secret", "roost-credentials")["data"] == credentials
 
 
 def test_the_kubectl_manifests_apply_without_warnings(cluster):
@@ -101,11 +111,14 @@ def test_the_previous_release_upgrades_with_its_values(namespace, helm, preset):
     assert "duplicate port name" in installed.stderr  # so a warning of the API server would fail these tests
     before = namespace.get("statefulset", "roost-worker")
 
-    for how in (("--reuse-values",), values):
+    refused = namespace.attempt(helm, "upgrade", "roost", CHART, *values)
+    [stop_gateways] = re.findall("kubectl .*", refused.stderr)
+    namespace.shell(stop_gateways)
+    for how in (("--reuse-values", "--set", "gateway.requireKeys=true"), values):
         assert storage_commands(namespace.run(helm, "upgrade", "roost", CHART, *how)) == []
         after = namespace.get("statefulset", "roost-worker")
         assert (after["metadata"]["uid"], after["spec"]["replicas"]) == (before["metadata"]["uid"], before["spec"]["replicas"])
-        [sidecar] = after["spec"]["template"]["spec"]["initContainers"]
+        sidecar = after["spec"]["template"]["spec"]["initContainers"][-1]
         assert {port["name"] for port in sidecar["ports"]} == {"scheduler", "gossip", "gossip-tcp", "sidecar-metrics"}
 
 
@@ -130,7 +143,8 @@ def test_a_storage_change_upgrades_and_the_printed_commands_apply_it(namespace, 
         "roost",
         CHART,
         "--set",
-        f"coordinator.storage=,workers.count=1,workers.storage=5Gi,workers.storageClass={namespace.name}",
+        f"coordinator.storage=,gateway.requireKeys=false,gateway.replicas=0,gateway.mostReplicas=0,workers.count=1,"
+        f"workers.storage=5Gi,workers.storageClass={namespace.name}",
     )
     eventually(lambda: [claim["status"]["phase"] for claim in namespace.items("pvc")] == ["Bound"])
     pod = eventually(lambda: namespace.get("pod", "roost-worker-0"))
@@ -150,13 +164,14 @@ def test_a_storage_change_upgrades_and_the_printed_commands_apply_it(namespace, 
 
 
 def test_coordinators_elect_a_leader_with_the_charts_service_account_and_fail_over(namespace, tmp_path, simulated_models):
-    namespace.run("helm", "install", "roost", CHART, "--set", "coordinator.replicas=2")
+    namespace.run("helm", "install", "roost", CHART, "--set", "coordinator.replicas=2,gateway.requireKeys=false")
     pod = eventually(lambda: namespace.get("pod", "roost-coordinator-0"))["spec"]
     account = pod["serviceAccountName"]
     (tmp_path / "token").write_text(namespace.run("kubectl", "create", "token", account))
     (tmp_path / "ca.crt").write_text(eventually(lambda: namespace.get("configmap", "kube-root-ca.crt"))["data"]["ca.crt"])
     (tmp_path / "namespace").write_text(namespace.name)
-    environment = clean_environment() | {each["name"]: each["value"] for each in pod["containers"][0]["env"]}
+    [lease_setting] = [each for each in pod["containers"][0]["env"] if each["name"].endswith("_LEASE")]
+    environment = clean_environment() | {lease_setting["name"]: lease_setting["value"]}
     environment |= {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(namespace.port)}
     ports = [free_port(), free_port()]
     common = ("--models", str(simulated_models), "--metrics-port", "0")
@@ -236,7 +251,7 @@ def test_the_manuals_commands_install_a_cluster(section, workers, tmp_path):
         default.shell(f"set -e; cd {tmp_path}; PATH=$PATH:{Path(sys.executable).parent}\n{commands}")
         installed = replace(default, name="roost")
         await_admitted_pods(installed)
-        assert [each["metadata"]["name"] for each in installed.items("statefulsets")] == ["roost-coordinator", *workers]
+        assert [each["metadata"]["name"] for each in installed.items("statefulsets")] == ["roost-coordinator", "roost-gateway", *workers]
         secrets = {each["metadata"]["name"] for each in installed.items("secrets")}
         volumes = [volume for pod in installed.items("pods") for volume in pod["spec"].get("volumes", ())]
         assert {volume["secret"]["secretName"] for volume in volumes if "secret" in volume} <= secrets

@@ -1,20 +1,29 @@
 """The chart's values reach the right containers, and wrong values are rejected by name."""
 
+import base64
 import functools
 import json
 import re
+import ssl
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import yaml
 from kube_cluster import CHART, attempt_offline, missing_programs, render, run_offline
 
+from roost.cli import pod_certificates
 from roost.cluster.readiness import pool_of
 from roost.gateway.settings import GatewaySettings
+from roost.gossip.keys import read_key_file
+from roost.service.auth.callers import Caller, caller_from_certificate, certificate_names
 from roost.service.auth.roles import Role, roles_for
 from roost.service.auth.tenants import read_tenants
 from roost.service.catalogue_file import read_catalogue
 from roost.service.process.rollout import MARK
+from roost.service.rpc.h2.client.channel import client_context
+from roost.service.rpc.server_tls import server_context
+from roost.service.tls import TlsFiles
 
 ABSENT = missing_programs("helm")
 RELEASED = Path(__file__).parents[1] / "compat/fixtures/b618f2f7/kubernetes"
@@ -29,16 +38,22 @@ def objects(*arguments):
 
 
 def pod(component, *arguments):
-    return objects(*arguments)["Deployment" if component == "gateway" else "StatefulSet", f"roost-{component}"]["spec"]["template"]["spec"]
+    return objects(*arguments)["StatefulSet", f"roost-{component}"]["spec"]["template"]["spec"]
 
 
 def variables(container):
     return {each["name"]: each.get("value") or each["valueFrom"] for each in container["env"]}
 
 
-def volume_at(spec, path):
-    [name] = [each["name"] for each in spec["containers"][0]["volumeMounts"] if each["mountPath"] == str(path)]
-    return next(each for each in spec["volumes"] if each["name"] == name)
+def servers(spec):
+    """Return the containers that keep running."""
+    return spec["containers"] + [each for each in spec.get("initContainers", []) if each.get("restartPolicy") == "Always"]
+
+
+def volume_at(spec, path, container=None):
+    """Return the volume of a mount, or nothing for a StatefulSet's own claim."""
+    [name] = [each["name"] for each in (container or spec["containers"][0])["volumeMounts"] if each["mountPath"] == str(path)]
+    return next((each for each in spec["volumes"] if each["name"] == name), {})
 
 
 @pytest.mark.parametrize(("tokens", "required"), [("", "ROOST_GATEWAY_TLS_AUTHORITY"), ("roost-tokens", "ROOST_GATEWAY_TOKENS")])
@@ -47,14 +62,66 @@ def test_a_gateway_with_tls_requires_a_certificate_unless_it_has_tokens(tokens, 
     assert variables(gateway).keys() & {"ROOST_GATEWAY_TLS_AUTHORITY", "ROOST_GATEWAY_TOKENS"} == {required}
 
 
-def test_prometheus_gets_the_token_of_gateways_that_require_keys():
-    arguments = ("--set", "gateway.requireKeys=true,podMonitors=true")
-    spec = pod("gateway", *arguments)
-    file = Path(variables(spec["containers"][0])["ROOST_GATEWAY_METRICS_TOKEN_FILE"])
-    secret = volume_at(spec, file.parent)["secret"]["secretName"]
-    [endpoint] = objects(*arguments)["PodMonitor", "roost-gateway"]["spec"]["podMetricsEndpoints"]
-    assert endpoint["authorization"]["credentials"] == {"name": secret, "key": file.name}
-    assert objects(*arguments)["Secret", secret]["data"][file.name]
+@pytest.mark.parametrize("component", ["coordinator", "worker", "gateway"])
+@pytest.mark.parametrize("setting", ["tls.enabled=false", "tls.enabled=true", "gateway.metricsTokenSecret=own"])
+def test_prometheus_gets_the_token_that_each_process_expects(component, setting):
+    arguments = ("--set", f"podMonitors=true,{setting}")
+    spec = pod(component, *arguments)
+    endpoints = objects(*arguments)["PodMonitor", f"roost-{component}"]["spec"]["podMetricsEndpoints"]
+    for container, endpoint in zip(servers(spec), endpoints, strict=True):
+        [file] = [Path(value) for name, value in variables(container).items() if name.endswith("_METRICS_TOKEN_FILE")]
+        secret = volume_at(spec, file.parent, container)["secret"]
+        [key] = [each["key"] for each in secret["items"] if each["path"] == file.name]
+        assert endpoint["authorization"]["credentials"] == {"name": secret["secretName"], "key": key}
+
+
+def signed_certificates(component, folder):
+    """Run a pod's init container on the chart's own Secret, and return the TLS files of each role."""
+    for name, content in objects()["Secret", "roost-credentials"]["data"].items():
+        (folder / name).touch(0o600)
+        (folder / name).write_bytes(base64.b64decode(content))
+    signer = pod(component)["initContainers"][0]
+    roles = [Role(each) for each in signer["args"] if not each.startswith("--")]
+    for role in roles:
+        (folder / role.value).mkdir()
+    arguments = [each.replace("$(POD_NAME)", f"roost-{component}-7").replace("$(POD_IP)", "10.0.0.7") for each in signer["args"]]
+    pod_certificates.main([*arguments, f"--authority={folder}", f"--into={folder}"])
+    return {role: TlsFiles(*(folder / role.value / name for name in ("tls.crt", "tls.key", "ca.crt"))) for role in roles}
+
+
+def test_the_charts_own_ca_gives_each_pod_certificates_for_its_roles_name_and_address(tmp_path):
+    files = signed_certificates("worker", tmp_path)
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    server = server_context(files[Role.WORKER]).wrap_bio(to_server, to_client, server_side=True)
+    client = client_context(files[Role.SIDECAR]).wrap_bio(to_client, to_server, server_hostname="10.0.0.7")
+    for side in (client, server, client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    peers = [caller_from_certificate(certificate_names(side.getpeercert()), "roost") for side in (client, server)]
+    assert peers == [Caller(Role.WORKER, "roost-worker-7"), Caller(Role.SIDECAR, "roost-worker-7")]
+    assert read_key_file(tmp_path / "gossip.keys")
+
+
+@pytest.mark.parametrize("component", ["coordinator", "worker", "gateway"])
+def test_no_running_container_can_read_the_key_of_the_ca(component):
+    spec = pod(component)
+    for container in servers(spec):
+        for mount in container["volumeMounts"]:
+            secret = volume_at(spec, mount["mountPath"], container).get("secret")
+            assert secret is None or "authority.key" not in [each["key"] for each in secret["items"]]
+
+
+@pytest.mark.parametrize(("setting", "is_required"), [("true", True), ("null", True), ("false", False)])
+def test_a_gateway_requires_keys_unless_the_user_declines(setting, is_required):
+    [gateway] = pod("gateway", "--set", f"gateway.requireKeys={setting}")["containers"]
+    assert variables(gateway)["ROOST_GATEWAY_REQUIRE_KEYS"] == str(is_required).lower()
+
+
+def test_a_gateways_spool_is_on_a_volume_that_outlasts_its_pod():
+    workload = objects()["StatefulSet", "roost-gateway"]["spec"]
+    [claim], [gateway] = workload["volumeClaimTemplates"], workload["template"]["spec"]["containers"]
+    spool = f"{variables(gateway)['ROOST_GATEWAY_STATE_DIR']}/spool"
+    assert {"name": claim["metadata"]["name"], "mountPath": spool} in gateway["volumeMounts"]
 
 
 def test_secrets_reach_the_worker_and_no_other_container():
@@ -83,7 +150,7 @@ def test_a_variable_replaces_the_charts_own():
 def test_a_worker_for_command_engines_gets_its_image_runtime_class_and_writable_folders():
     spec = pod("worker", *EVERY_VALUE)
     assert spec["containers"][0]["image"].startswith("registry.example.com/servers@sha256:")
-    assert spec["initContainers"][0]["image"] == "registry.example.com/team/roost-gossip:1"
+    assert spec["initContainers"][-1]["image"] == "registry.example.com/team/roost-gossip:1"
     assert spec["runtimeClassName"] == "nvidia"
     assert volume_at(spec, "/dev/shm")["emptyDir"] == {"medium": "Memory", "sizeLimit": "1Gi"}  # noqa: S108 - in the pod
     assert volume_at(spec, "/tmp")["emptyDir"] == {"sizeLimit": "1Gi"}  # noqa: S108 - in the pod
@@ -157,17 +224,17 @@ def test_only_the_sidecars_certificate_may_command_other_workers():
     spec = pod("worker", *EVERY_VALUE)
 
     def role(container):
-        uri = volume_at(spec | {"containers": [container]}, "/certificates")["csi"]["volumeAttributes"]["csi.cert-manager.io/uri-sans"]
+        uri = volume_at(spec, "/certificates", container)["csi"]["volumeAttributes"]["csi.cert-manager.io/uri-sans"]
         return Role(uri.split("/")[-2])
 
-    assert role(spec["initContainers"][0]) in roles_for("/roost.v1.Gossip/CommandWorker")
+    assert role(spec["initContainers"][-1]) in roles_for("/roost.v1.Gossip/CommandWorker")
     assert role(spec["containers"][0]) is Role.WORKER
 
 
-def test_without_tls_a_worker_pod_advertises_its_address_which_no_dns_cache_can_outdate():
+def test_without_cert_manager_a_worker_pod_advertises_its_address_which_no_dns_cache_can_outdate():
     spec = pod("worker")
     assert variables(spec["containers"][0])["ROOST_WORKER_ADVERTISE"] == "$(POD_IP)"
-    assert variables(spec["initContainers"][0])["ROOST_GOSSIP_GRPC_ADVERTISE"] == "$(POD_IP)"
+    assert variables(spec["initContainers"][-1])["ROOST_GOSSIP_GRPC_ADVERTISE"] == "$(POD_IP)"
 
 
 @pytest.mark.parametrize(("setting", "seconds"), [("null", 30), ("0", 0), ("60", 60)])
@@ -209,13 +276,14 @@ def test_a_pod_monitor_scrapes_every_container(component):
     monitored = ("--set", "podMonitors=true")
     scraped = [each["port"] for each in objects(*monitored)["PodMonitor", f"roost-{component}"]["spec"]["podMetricsEndpoints"]]
     spec = pod(component, *monitored)
-    for container in spec["containers"] + spec.get("initContainers", []):
+    for container in servers(spec):
         assert len([port for port in container["ports"] if port["name"] in scraped]) == 1
 
 
 @pytest.mark.parametrize("values", [RELEASED / "chart/values.yaml", *sorted(RELEASED.glob("values/*.yaml"))], ids=lambda path: path.stem)
 def test_the_values_of_the_previous_release_are_accepted(values):
-    assert ("StatefulSet", "roost-worker") in objects("--values", values, "--set", "images.tag=1")
+    keys = "false" if values.stem == "without-coordinator" else "true"  # that has no database
+    assert ("StatefulSet", "roost-worker") in objects("--values", values, "--set", f"images.tag=1,gateway.requireKeys={keys}")
 
 
 @pytest.mark.parametrize(
@@ -229,7 +297,7 @@ def test_the_values_of_the_previous_release_are_accepted(values):
         ("workers.env[0].name=TWICE,workers.env[1].name=TWICE", "TWICE"),
         ("images.registry=registry.example.com", "registry"),
         ("gateway.service=loadbalancer", "service"),
-        ("gateway.tokens=roost-tokens", "tls.enabled"),
+        ("coordinator.enabled=false", "gateway.requireKeys"),
         ("ingress.hosts={https://llm.example.com}", "hosts"),
         ("ingress.tlsSecret=llm-tls", "ingress.hosts"),
         ("tls.enabled=yes", "enabled"),
@@ -238,7 +306,7 @@ def test_the_values_of_the_previous_release_are_accepted(values):
         ("pools.A100.count=1", "A100"),
         ("pools.gpu.count=many", "count"),
         ("pools.gpu.count=0,pools.gpu.autoscaling.maxCount=2", "count"),
-        ("gateway.requireKeys=true,coordinator.replicas=3", "databaseSecret"),
+        ("coordinator.replicas=3", "databaseSecret"),
         ("ingress.hosts={a.example.com},ingress.grpcHosts={a.example.com}", "grpcHosts"),
     ],
 )
@@ -293,18 +361,18 @@ def test_every_service_takes_the_usual_pod_settings(key, component):
     }
     metadata = {"podLabels": {"team": "ml", "app.kubernetes.io/name": "other"}, "podAnnotations": {"note": "1"}}
     values = [f"--set-json={key}.{name}={json.dumps(value)}" for name, value in (placement | metadata).items()]
-    rendered = objects(*values, "--set", "coordinator.replicas=2,podSecurityContext.runAsNonRoot=true")
-    template = rendered["Deployment" if component == "gateway" else "StatefulSet", f"roost-{component}"]["spec"]["template"]
+    rendered = objects(*values, "--set", "coordinator.replicas=2,coordinator.databaseSecret=own,podSecurityContext.runAsNonRoot=true")
+    template = rendered["StatefulSet", f"roost-{component}"]["spec"]["template"]
     assert {name: template["spec"][name] for name in placement} == placement
     assert {("team", "ml"), ("app.kubernetes.io/name", "roost")} <= template["metadata"]["labels"].items()
-    assert template["metadata"]["annotations"] == {"note": "1"}
+    assert template["metadata"]["annotations"] == {"note": "1", "kubectl.kubernetes.io/default-container": component}
     assert "runAsUser" not in template["spec"]["securityContext"]
 
 
 def test_with_an_existing_secret_two_renderings_are_equal():
-    arguments = ("--set", "gateway.requireKeys=true,gateway.metricsTokenSecret=own,podMonitors=true")
+    arguments = ("--set", "credentialsSecret=own,podMonitors=true")
     assert render(*arguments) == render(*arguments)
-    assert volume_at(pod("gateway", *arguments), "/metrics-token")["secret"]["secretName"] == "own"
+    assert "roost-credentials" not in render(*arguments)
 
 
 def test_grpc_gets_an_ingress_or_a_route():

@@ -107,18 +107,24 @@ def manifests(rendered: str) -> list[Manifest]:
 
 
 def containers(manifest: Manifest) -> Iterator[Manifest]:
+    """Yield the containers that keep running."""
     pod = manifest["spec"]["template"]["spec"]
-    yield from (*pod.get("initContainers", ()), *pod["containers"])
+    yield from (each for each in pod.get("initContainers", ()) if each.get("restartPolicy") == "Always")
+    yield from pod["containers"]
 
 
 def workloads(rendered: str) -> list[Manifest]:
-    found = [each for each in manifests(rendered) if each["kind"] in {"Deployment", "StatefulSet"}]
+    found = [each for each in manifests(rendered) if each["kind"] == "StatefulSet"]
     assert len(found) >= 2
     return found
 
 
 def test_the_kubectl_manifests_are_up_to_date_with_the_chart() -> None:
     subprocess.run([sys.executable, ROOT / "scripts/generate_kubernetes.py", "--check"], check=True)
+
+
+def test_the_kubectl_manifests_hold_no_secret() -> None:
+    assert "Secret" not in {each["kind"] for each in manifests(rendering("base"))}
 
 
 @pytest.mark.sweep(0)
@@ -157,7 +163,7 @@ def selects(selector: Manifest, labels: dict[str, str]) -> bool:
 
 
 @pytest.mark.parametrize("which", RENDERINGS)
-def test_every_setting_exists_in_its_process_and_has_a_valid_value(which: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_process_has_valid_settings_and_authenticates_its_callers(which: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for workload in workloads(rendering(which)):
         for container in containers(workload):
             kind = SETTINGS.get(container["name"])
@@ -170,31 +176,35 @@ def test_every_setting_exists_in_its_process_and_has_a_valid_value(which: str, m
             with monkeypatch.context() as patched:
                 for name, value in env.items():
                     patched.setenv(name, value.replace("$(POD_IP)", "10.0.0.7").replace("$(POD_NAME)", "roost-worker-1"))
-                kind()
+                settings = kind()
+            assert not settings.insecure
+            assert settings.access.authenticates or (which, container["name"]) == ("overlays/model-servers", "gateway")
+            assert settings.metrics_token_file
+            assert not isinstance(settings, GossipSettings) or settings.key_file
 
 
 @pytest.mark.parametrize("which", RENDERINGS)
-def test_metrics_use_tls_when_the_cluster_does_and_prometheus_authenticates(which: str) -> None:
+def test_prometheus_uses_tls_where_the_metrics_do(which: str) -> None:
     rendered = rendering(which)
     with_tls = set()
     for workload in workloads(rendered):
         for container in containers(workload):
             names = {each["name"].partition("_")[2].partition("_")[2] for each in container["env"]}
-            assert ("METRICS_TLS" in names) is ("TLS_CERTIFICATE" in names), container["name"]
             with_tls.add("METRICS_TLS" in names)
     certificates = {each["spec"]["secretName"] for each in manifests(rendered) if each["kind"] == "Certificate"}
     for monitor in (each for each in manifests(rendered) if each["kind"] == "PodMonitor"):
         for endpoint in monitor["spec"]["podMetricsEndpoints"]:
             assert with_tls == {endpoint.get("scheme") == "https"}
             if with_tls == {True}:
-                shown = endpoint["tlsConfig"]
-                assert {shown["ca"]["secret"]["name"], shown["cert"]["secret"]["name"], shown["keySecret"]["name"]} == certificates
+                assert {endpoint["tlsConfig"]["ca"]["secret"]["name"]} == certificates
 
 
 @pytest.mark.parametrize("has_coordinator", [True, False])
 def test_a_changed_catalogue_changes_pods_only_without_a_coordinator(*, has_coordinator: bool) -> None:
+    mode = f"coordinator.enabled={json.dumps(has_coordinator)},gateway.requireKeys=false"
+
     def pods(*values: str) -> list[object]:
-        return [each["spec"]["template"] for each in workloads(render("--set", f"coordinator.enabled={has_coordinator}".lower(), *values))]
+        return [each["spec"]["template"] for each in workloads(render("--set", mode, *values))]
 
     assert (pods() == pods("--set", "models=[models.other]")) == has_coordinator
 

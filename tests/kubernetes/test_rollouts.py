@@ -79,7 +79,18 @@ def wait_until(condition):
         time.sleep(1)
 
 
-def test_the_manual_leads_from_a_clone_to_a_first_key():
+def calls_of_a_stranger(image):
+    """Return what a pod without credentials gets from each port of the release. The node enforces no NetworkPolicy."""
+    kubectl = (*NODE, "kubectl", "--namespace", "roost")
+    pods = json.loads(succeed(*kubectl, "get", "pods", "--output=json"))["items"]
+    targets = [f"{pod['metadata']['labels']['app.kubernetes.io/component']}={pod['status']['podIP']}" for pod in pods]
+    script = Path(__file__).with_name("stranger.py").read_text()
+    succeed(*kubectl, "run", "stranger", f"--image={image}", "--restart=Never", "--command", "--", "python", "-c", script, *targets)
+    succeed(*kubectl, "wait", "pod/stranger", "--for=jsonpath={.status.phase}=Succeeded", WAIT)
+    return json.loads(succeed(*kubectl, "logs", "stranger").splitlines()[-1])
+
+
+def test_the_manual_leads_from_a_clone_to_a_first_key_and_lets_no_stranger_in():
     """An import into the node stands in for the push to a registry. It runs first, since it takes most of a small node's CPUs."""
     page = "deploy/kubernetes.md"
     [(_, build)], [(_, install)] = blocks_of(page, "Build the images"), blocks_of(page, "Install, and make a key")
@@ -93,6 +104,9 @@ def test_the_manual_leads_from_a_clone_to_a_first_key():
         install = install.replace("helm install", f"helm install {for_small_clusters} {WAIT}")
         without_key = "curl --silent --output /dev/null --write-out '\\n%{http_code}' http://127.0.0.1:8080/v1/models"
         printed = succeed(*NODE, "bash", "-ec", f"trap 'kill $!' EXIT\n{install}{without_key}", cwd=DOCS.parent)
+        outcomes = calls_of_a_stranger(images[0])
+    assert len(outcomes) == 12
+    assert {call: got for call, got in outcomes.items() if got not in (401, 403, "UNAVAILABLE", "UNAUTHENTICATED")} == {}
     assert '"qwen-small"' in printed
     assert printed.splitlines()[-1] == "401"
 
@@ -116,11 +130,11 @@ class PodRelease:
             "coordinator": small | {"enabled": bool(coordinators), "replicas": coordinators},
             "workers": small,
             "sidecars": small,
-            "gateway": small,
+            "gateway": small | {"requireKeys": False},
         }
         if not IS_FULL:  # quicker, and tolerant of a slow machine
             values["dnsCacheSeconds"] = 0
-            values["gateway"] = small | {"preStopSeconds": 10, "env": [{"name": "ROOST_GATEWAY_PATIENCE_S", "value": "300"}]}
+            values["gateway"] |= {"preStopSeconds": 10, "env": [{"name": "ROOST_GATEWAY_PATIENCE_S", "value": "300"}]}
         self.run("helm", "install", "roost", CHART, "--create-namespace", "--values=-", "--wait", WAIT, given=json.dumps(values))
 
     def start_load(self, *, has_tls):
@@ -185,7 +199,7 @@ def test_rollouts_and_scaling_fail_no_request(release, has_tls, coordinators):
     release.install(has_tls=has_tls, coordinators=coordinators)
     release.start_load(has_tls=has_tls)
 
-    release.roll("deployment", "gateway")
+    release.roll("statefulset", "gateway")
     if has_tls:
         sidecar = f"roost-worker-0.roost-worker.{release.namespace}.svc.cluster.local:7846"
         assert release.run("kubectl", "exec", "load", "--", "python", "-c", LOAD_THROUGH_FIRST_SIDECAR, sidecar) == "roost-worker-1\n"
@@ -235,7 +249,7 @@ class Fleet(PodRelease):
             "workers": small | mounts | {"count": 1},
             "pools": {"gpu": {"count": 2}},
             "sidecars": small,
-            "gateway": small | {"requireKeys": True, "preStopSeconds": 10},
+            "gateway": small | {"preStopSeconds": 10},
         }
 
     def database(self, action):
@@ -357,8 +371,7 @@ def test_no_change_takes_a_fleets_model_down(fleet):
 
         old = fleet.pods("app.kubernetes.io/component=gateway")
         fleet.database("stop")
-        fleet.run("kubectl", "rollout", "restart", "deployment/roost-gateway")
-        fleet.run("kubectl", "rollout", "status", "deployment/roost-gateway", WAIT)
+        fleet.run("kubectl", "rollout", "restart", "statefulset/roost-gateway")
         wait_until(lambda: "waiting_for_database" in fleet.run("kubectl", "logs", "--selector=app.kubernetes.io/component=gateway"))
         fleet.database("start")
         wait_until(lambda: not old & fleet.pods())

@@ -15,7 +15,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from: [{"podSelector":{"matchLabels":{"app.kubernetes.io/instance":"roost","app.kubernetes.io/name":"roost"}}}]
-    - ports: [{port: 9100}, {port: 9101}, {port: 9201}, {port: 9180}] # metrics
+    - ports: [{port: 9100}, {port: 9101}, {port: 9201}, {port: 9180}] # metrics, which need a token
 ---
 # Source: roost/templates/network.yaml
 apiVersion: networking.k8s.io/v1
@@ -87,6 +87,7 @@ data:
     #!/bin/sh
     # Runs `roost` as an operator, against whichever coordinator leads.
     export ROOST_COORDINATOR=roost-coordinator-0.roost-coordinator.roost.svc.cluster.local:9000
+    export ROOST_TLS_AUTHORITY=/operator-certificates/ca.crt ROOST_TLS_CERTIFICATE=/operator-certificates/tls.crt ROOST_TLS_KEY=/operator-certificates/tls.key
     exec roost "$@"
 
 ---
@@ -175,96 +176,6 @@ spec:
     app.kubernetes.io/component: worker
   ports: [{name: grpc, port: 8001}, {name: scheduler, port: 7846}, {name: gossip, port: 7946, protocol: UDP}]
 ---
-# Source: roost/templates/gateway.yaml
-apiVersion: apps/v1
-kind: Deployment
-metadata:
-  name: roost-gateway
-  labels:
-    app.kubernetes.io/name: roost
-    app.kubernetes.io/instance: roost
-    app.kubernetes.io/component: gateway
-spec:
-  replicas: 2
-  strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 0}} # a new pod may be unable to get the keys
-  minReadySeconds: 30 # until a lone coordinator is back from the same upgrade; a pod of 0.5.0 does not wait to store its usage records
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: roost
-      app.kubernetes.io/instance: roost
-      app.kubernetes.io/component: gateway
-  template:
-    metadata:
-      labels:
-        app.kubernetes.io/component: gateway
-        app.kubernetes.io/instance: roost
-        app.kubernetes.io/name: roost
-    spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext:
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        runAsGroup: 10001
-        runAsNonRoot: true
-        runAsUser: 10001
-        seccompProfile:
-          type: RuntimeDefault
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: roost
-              app.kubernetes.io/instance: roost
-              app.kubernetes.io/component: gateway
-      terminationGracePeriodSeconds: 1250 # preStop, the drain, the hand-over of stored responses, and time to exit
-      containers:
-        - name: gateway
-          image: roost-gateway:local
-          imagePullPolicy: IfNotPresent
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          env:
-            - name: ROOST_GATEWAY_CLUSTER
-              value: roost://roost-coordinator-0.roost-coordinator.roost.svc.cluster.local:9000/roost-worker-0.roost-worker.roost.svc.cluster.local:7846,roost-worker-1.roost-worker.roost.svc.cluster.local:7846,roost-worker-2.roost-worker.roost.svc.cluster.local:7846
-            - name: ROOST_GATEWAY_DRAIN_TIMEOUT_S
-              value: "1200"
-            - name: ROOST_GATEWAY_LOG_FORMAT
-              value: json
-            - name: ROOST_GATEWAY_STATE_DIR
-              value: /var/lib/roost/state
-            - name: ROOST_GATEWAY_INSECURE
-              value: "true"
-          ports: [{name: http, containerPort: 8080}, {name: grpc, containerPort: 9080}, {name: metrics, containerPort: 9180}]
-          startupProbe:
-            tcpSocket: {port: 9080}
-            periodSeconds: 2
-            failureThreshold: 60
-          livenessProbe:
-            tcpSocket: {port: 9080}
-            periodSeconds: 10
-          readinessProbe:
-            grpc: {port: 9080, service: roost.Ready}
-            periodSeconds: 5
-          lifecycle:
-            preStop: {exec: {command: [sh, -c, 'touch "${TMPDIR:-/tmp}/roost-rollout"; sleep 5']}}
-          resources:
-            limits:
-              memory: 4Gi
-            requests:
-              cpu: 500m
-              memory: 256Mi
-          volumeMounts:
-            - {name: tmp, mountPath: /tmp}
-            - {name: state, mountPath: /var/lib/roost/state}
-      volumes:
-        - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
-        - {name: state, emptyDir: {sizeLimit: 512Mi}} # survives a restart of the container, but not of the pod
----
 # Source: roost/templates/coordinator.yaml
 apiVersion: apps/v1
 kind: StatefulSet
@@ -290,6 +201,8 @@ spec:
         app.kubernetes.io/component: coordinator
         app.kubernetes.io/instance: roost
         app.kubernetes.io/name: roost
+      annotations:
+        kubectl.kubernetes.io/default-container: coordinator
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -301,6 +214,37 @@ spec:
         runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
+      initContainers:
+        - name: certificates
+          image: roost-coordinator:local
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          command: [python, -m, roost.cli.pod_certificates]
+          args:
+            - --authority=/authority
+            - --into=/certificates
+            - "--trust-domain=roost"
+            - "--name=roost-coordinator"
+            - "--hosts=localhost,127.0.0.1,$(POD_IP),roost-coordinator,roost-coordinator.roost.svc.cluster.local,$(POD_NAME).roost-coordinator.roost.svc.cluster.local"
+            - coordinator
+            - operator
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          resources:
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 500m
+              memory: 256Mi
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: roost-authority, mountPath: /authority, readOnly: true}
+            - {name: coordinator-certificates, mountPath: /certificates/coordinator}
+            - {name: operator-certificates, mountPath: /certificates/operator}
       containers:
         - name: coordinator
           image: roost-coordinator:local
@@ -318,8 +262,16 @@ spec:
               value: /etc/roost/models.toml
             - name: ROOST_COORDINATOR_LOG_FORMAT
               value: json
-            - name: ROOST_COORDINATOR_INSECURE
-              value: "true"
+            - name: ROOST_COORDINATOR_TRUST_DOMAIN
+              value: roost
+            - name: ROOST_COORDINATOR_METRICS_TOKEN_FILE
+              value: /metrics-token/token
+            - name: ROOST_COORDINATOR_TLS_CERTIFICATE
+              value: /certificates/tls.crt
+            - name: ROOST_COORDINATOR_TLS_KEY
+              value: /certificates/tls.key
+            - name: ROOST_COORDINATOR_TLS_AUTHORITY
+              value: /certificates/ca.crt
           ports: [{name: grpc, containerPort: 9000}, {name: metrics, containerPort: 9100}]
           startupProbe:
             tcpSocket: {port: 9000}
@@ -329,7 +281,16 @@ spec:
             tcpSocket: {port: 9000}
             periodSeconds: 10
           readinessProbe:
-            grpc: {port: 9000}
+            exec:
+              command:
+                - python
+                - -m
+                - roost.service.healthcheck
+                - localhost:9000
+                - --tls-authority=/certificates/ca.crt
+                - --tls-certificate=/certificates/tls.crt
+                - --tls-key=/certificates/tls.key
+            timeoutSeconds: 20 # starting Python takes seconds on a busy node
             periodSeconds: 5
           resources:
             limits:
@@ -342,11 +303,172 @@ spec:
             - {name: operator, mountPath: /operator, readOnly: true}
             - {name: tmp, mountPath: /tmp}
             - {name: state, mountPath: /var/lib/roost/state}
+            - {name: coordinator-certificates, mountPath: /certificates, readOnly: true}
+            - {name: metrics-token, mountPath: /metrics-token, readOnly: true}
+            - {name: operator-certificates, mountPath: /operator-certificates, readOnly: true}
       volumes:
         - {name: models, configMap: {name: roost-models}}
         - {name: operator, configMap: {name: roost-operator, defaultMode: 0555}}
         - {name: tmp, emptyDir: {sizeLimit: 64Mi}} # a backup may pass through
         - {name: state, persistentVolumeClaim: {claimName: roost-coordinator}}
+        - {name: metrics-token, secret: {secretName: "roost-credentials", items: [{key: metrics.token, path: token}], defaultMode: 0440}}
+        - name: roost-authority
+          secret:
+            secretName: "roost-credentials"
+            items: [{key: authority.pem, path: authority.pem}, {key: authority.key, path: authority.key}]
+            defaultMode: 0440
+        - name: coordinator-certificates
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+        - name: operator-certificates
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+---
+# Source: roost/templates/gateway.yaml
+apiVersion: apps/v1
+kind: StatefulSet # so that a pod's successor gets its volume, and sends the usage records that are left there
+metadata:
+  name: roost-gateway
+  labels:
+    app.kubernetes.io/name: roost
+    app.kubernetes.io/instance: roost
+    app.kubernetes.io/component: gateway
+spec:
+  replicas: 2
+  serviceName: roost-gateway
+  podManagementPolicy: Parallel
+  minReadySeconds: 30 # until load balancers send requests to the new pod
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: roost
+      app.kubernetes.io/instance: roost
+      app.kubernetes.io/component: gateway
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: gateway
+        app.kubernetes.io/instance: roost
+        app.kubernetes.io/name: roost
+      annotations:
+        kubectl.kubernetes.io/default-container: gateway
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: roost
+              app.kubernetes.io/instance: roost
+              app.kubernetes.io/component: gateway
+      terminationGracePeriodSeconds: 1250 # preStop, the drain, the hand-over of stored responses, and time to exit
+      initContainers:
+        - name: certificates
+          image: roost-gateway:local
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          command: [python, -m, roost.cli.pod_certificates]
+          args:
+            - --authority=/authority
+            - --into=/certificates
+            - "--trust-domain=roost"
+            - "--name=roost-gateway"
+            - "--hosts=localhost,127.0.0.1,$(POD_IP),roost-gateway,roost-gateway.roost.svc,roost-gateway.roost.svc.cluster.local"
+            - gateway
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 256Mi
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: roost-authority, mountPath: /authority, readOnly: true}
+            - {name: gateway-certificates, mountPath: /certificates/gateway}
+      containers:
+        - name: gateway
+          image: roost-gateway:local
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          env:
+            - name: ROOST_GATEWAY_CLUSTER
+              value: roost://roost-coordinator-0.roost-coordinator.roost.svc.cluster.local:9000/roost-worker-0.roost-worker.roost.svc.cluster.local:7846,roost-worker-1.roost-worker.roost.svc.cluster.local:7846,roost-worker-2.roost-worker.roost.svc.cluster.local:7846
+            - name: ROOST_GATEWAY_DRAIN_TIMEOUT_S
+              value: "1200"
+            - name: ROOST_GATEWAY_LOG_FORMAT
+              value: json
+            - name: ROOST_GATEWAY_STATE_DIR
+              value: /var/lib/roost/state
+            - name: ROOST_GATEWAY_REQUIRE_KEYS
+              value: "true"
+            - name: ROOST_GATEWAY_TRUST_DOMAIN
+              value: roost
+            - name: ROOST_GATEWAY_METRICS_TOKEN_FILE
+              value: /metrics-token/token
+            - name: ROOST_GATEWAY_CLUSTER_AUTHORITY
+              value: /certificates/ca.crt
+            - name: ROOST_GATEWAY_CLUSTER_CERTIFICATE
+              value: /certificates/tls.crt
+            - name: ROOST_GATEWAY_CLUSTER_KEY
+              value: /certificates/tls.key
+          ports: [{name: http, containerPort: 8080}, {name: grpc, containerPort: 9080}, {name: metrics, containerPort: 9180}]
+          startupProbe:
+            tcpSocket: {port: 9080}
+            periodSeconds: 2
+            failureThreshold: 60
+          livenessProbe:
+            tcpSocket: {port: 9080}
+            periodSeconds: 10
+          readinessProbe:
+            grpc: {port: 9080, service: roost.Ready}
+            periodSeconds: 5
+          lifecycle:
+            preStop: {exec: {command: [sh, -c, 'touch "${TMPDIR:-/tmp}/roost-rollout"; sleep 5']}}
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 256Mi
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            - {name: state, mountPath: /var/lib/roost/state}
+            - {name: spool, mountPath: /var/lib/roost/state/spool}
+            - {name: gateway-certificates, mountPath: /certificates, readOnly: true}
+            - {name: metrics-token, mountPath: /metrics-token, readOnly: true}
+      volumes:
+        - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
+        - {name: state, emptyDir: {sizeLimit: 256Mi}} # the copy of the keys ends with the pod, or one that is scaled up again could accept revoked keys
+        - {name: metrics-token, secret: {secretName: "roost-credentials", items: [{key: metrics.token, path: token}], defaultMode: 0440}}
+        - name: roost-authority
+          secret:
+            secretName: "roost-credentials"
+            items: [{key: authority.pem, path: authority.pem}, {key: authority.key, path: authority.key}]
+            defaultMode: 0440
+        - name: gateway-certificates
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+  volumeClaimTemplates:
+    - metadata: {name: spool}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: "1Gi"}}
 ---
 # Source: roost/templates/workers.yaml
 apiVersion: apps/v1
@@ -373,6 +495,8 @@ spec:
         app.kubernetes.io/component: worker
         app.kubernetes.io/instance: roost
         app.kubernetes.io/name: roost
+      annotations:
+        kubectl.kubernetes.io/default-container: worker
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -386,6 +510,36 @@ spec:
           type: RuntimeDefault
       terminationGracePeriodSeconds: 2715 # the replacements, the drain, up to 300 s with --keep-conversations, and time to exit
       initContainers:
+        - name: certificates
+          image: roost-gossip:local
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          command: [python, -m, roost.cli.pod_certificates]
+          args:
+            - --authority=/authority
+            - --into=/certificates
+            - "--trust-domain=roost"
+            - "--name=$(POD_NAME)"
+            - "--hosts=localhost,127.0.0.1,$(POD_IP),$(POD_NAME).roost-worker.roost.svc.cluster.local"
+            - worker
+            - sidecar
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 100m
+              memory: 64Mi
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: roost-authority, mountPath: /authority, readOnly: true}
+            - {name: worker-certificates, mountPath: /certificates/worker}
+            - {name: sidecar-certificates, mountPath: /certificates/sidecar}
         - name: sidecar
           restartPolicy: Always # native sidecar: starts before the worker and stops after it
           image: roost-gossip:local
@@ -417,8 +571,20 @@ spec:
               value: /etc/roost/models.toml
             - name: ROOST_GOSSIP_LOG_FORMAT
               value: json
-            - name: ROOST_GOSSIP_INSECURE
-              value: "true"
+            - name: ROOST_GOSSIP_TRUST_DOMAIN
+              value: roost
+            - name: ROOST_GOSSIP_METRICS_TOKEN_FILE
+              value: /metrics-token/token
+            - name: ROOST_GOSSIP_TLS_CERTIFICATE
+              value: /certificates/tls.crt
+            - name: ROOST_GOSSIP_TLS_KEY
+              value: /certificates/tls.key
+            - name: ROOST_GOSSIP_TLS_AUTHORITY
+              value: /certificates/ca.crt
+            - name: ROOST_GOSSIP_PEER_TLS_AUTHORITY
+              value: /certificates/ca.crt
+            - name: ROOST_GOSSIP_KEY_FILE
+              value: /gossip-keys/gossip.keys
           ports:
             - {name: scheduler, containerPort: 7846}
             - {name: gossip, containerPort: 7946, protocol: UDP}
@@ -432,7 +598,16 @@ spec:
             tcpSocket: {port: 7846}
             periodSeconds: 10
           readinessProbe:
-            grpc: {port: 7846}
+            exec:
+              command:
+                - python
+                - -m
+                - roost.service.healthcheck
+                - localhost:7846
+                - --tls-authority=/certificates/ca.crt
+                - --tls-certificate=/certificates/tls.crt
+                - --tls-key=/certificates/tls.key
+            timeoutSeconds: 20 # starting Python takes seconds on a busy node
             periodSeconds: 5
           resources:
             limits:
@@ -443,6 +618,9 @@ spec:
           volumeMounts:
             - {name: catalogue, mountPath: /etc/roost, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            - {name: gossip-keys, mountPath: /gossip-keys, readOnly: true}
+            - {name: sidecar-certificates, mountPath: /certificates, readOnly: true}
+            - {name: metrics-token, mountPath: /metrics-token, readOnly: true}
       containers:
         - name: worker
           image: roost-worker:local
@@ -480,8 +658,20 @@ spec:
               value: "2"
             - name: ROOST_WORKER_LOG_FORMAT
               value: json
-            - name: ROOST_WORKER_INSECURE
-              value: "true"
+            - name: ROOST_WORKER_TRUST_DOMAIN
+              value: roost
+            - name: ROOST_WORKER_METRICS_TOKEN_FILE
+              value: /metrics-token/token
+            - name: ROOST_WORKER_TLS_CERTIFICATE
+              value: /certificates/tls.crt
+            - name: ROOST_WORKER_TLS_KEY
+              value: /certificates/tls.key
+            - name: ROOST_WORKER_TLS_AUTHORITY
+              value: /certificates/ca.crt
+            - name: ROOST_WORKER_COORDINATOR_TLS_AUTHORITY
+              value: /certificates/ca.crt
+            - name: ROOST_WORKER_SIDECAR_TLS_AUTHORITY
+              value: /certificates/ca.crt
           ports: [{name: grpc, containerPort: 8001}, {name: metrics, containerPort: 9101}]
           startupProbe:
             tcpSocket: {port: 8001}
@@ -491,7 +681,17 @@ spec:
             tcpSocket: {port: 8001}
             periodSeconds: 10
           readinessProbe:
-            grpc: {port: 8001, service: roost.Ready}
+            exec:
+              command:
+                - python
+                - -m
+                - roost.service.healthcheck
+                - localhost:8001
+                - --service=roost.Ready
+                - --tls-authority=/certificates/ca.crt
+                - --tls-certificate=/certificates/tls.crt
+                - --tls-key=/certificates/tls.key
+            timeoutSeconds: 20 # starting Python takes seconds on a busy node
             periodSeconds: 5
           lifecycle:
             preStop: {exec: {command: [sh, -c, 'touch "${TMPDIR:-/tmp}/roost-rollout"; sleep 0']}}
@@ -505,9 +705,23 @@ spec:
             - {name: files, mountPath: /var/lib/roost/models}
             - {name: catalogue, mountPath: /etc/roost, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            - {name: worker-certificates, mountPath: /certificates, readOnly: true}
+            - {name: metrics-token, mountPath: /metrics-token, readOnly: true}
       volumes:
         - {name: catalogue, configMap: {name: roost-models}}
         - {name: tmp, emptyDir: {sizeLimit: 256Mi}}
+        - name: gossip-keys
+          secret: {secretName: "roost-credentials", items: [{key: gossip.keys, path: gossip.keys}], defaultMode: 0440}
+        - {name: metrics-token, secret: {secretName: "roost-credentials", items: [{key: metrics.token, path: token}], defaultMode: 0440}}
+        - name: roost-authority
+          secret:
+            secretName: "roost-credentials"
+            items: [{key: authority.pem, path: authority.pem}, {key: authority.key, path: authority.key}]
+            defaultMode: 0440
+        - name: worker-certificates
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+        - name: sidecar-certificates
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
   volumeClaimTemplates:
     - metadata: {name: files}
       spec:

@@ -76,31 +76,36 @@ gateway:
   serviceAnnotations: {}
   preStopSeconds: 5 # delay before a terminating gateway starts to drain, while load balancers remove it; 0 for no delay
   drainSeconds: 1200 # time for requests to finish on shutdown; the pod ends as soon as they have
-  requireKeys: false # reject clients without a key from `roost api-keys`; without tls.enabled, end TLS at your Ingress
-  tokens: "" # Secret with the clients' tokens: key `tokens` is a file written by `roost token`, and key `prometheus` is the podMonitors' token; needs tls.enabled
-  metricsTokenSecret: "" # with requireKeys and without TLS: Secret whose key `token` is Prometheus's; empty makes a random one at each `helm template`
+  storage: 1Gi # per gateway, of workers.storageClass, for the usage records that wait for the database
+  requireKeys: true # reject clients without a key from `roost api-keys`, a token or a certificate; false lets in everybody who reaches the gateway
+  tokens: "" # Secret with the clients' tokens, whose key `tokens` is a file written by `roost token`; the gateway then serves TLS
+  metricsTokenSecret: "" # Secret whose key `token` reads the metrics of every pod; empty for metrics.token of the credentials Secret
   resources:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 4Gi} # half is for requests: over 1,000 of 100,000 tokens
   env: []
   envFrom: []
 
-ingress: # for the gateway; with tls.enabled, the Ingress reaches it over TLS
-  hosts: [] # DNS names; empty for no Ingress. With tls.enabled, the gateway's certificate includes them
+ingress: # for the gateway; end TLS there. With tls.enabled or gateway.tokens, the Ingress reaches the gateway over TLS too
+  hosts: [] # DNS names; empty for no Ingress. The gateway's certificate includes them
   grpcHosts: [] # other DNS names, for the gRPC API
-  parentRefs: [] # Gateways of the Gateway API, such as [{name: public}], for an HTTPRoute and a GRPCRoute instead of Ingresses; with tls.enabled, add a BackendTLSPolicy
+  parentRefs: [] # Gateways of the Gateway API, such as [{name: public}], for an HTTPRoute and a GRPCRoute instead of Ingresses; for a gateway with TLS, add a BackendTLSPolicy
   className: "" # empty: the cluster's default
   tlsSecret: "" # Secret with the Ingress controller's certificate for the hosts
   annotations: {} # raise your controller's read timeout and body size limit here, and turn off its response buffering
 
-tls:
-  enabled: false # mutual TLS with roles, through cert-manager and its CSI driver (docs/operate/security.md); without gateway.tokens, clients need a certificate from the same issuer
+# Secret with the keys authority.pem, authority.key, gossip.keys and metrics.token. If empty, the chart makes RELEASE-credentials and keeps it
+# over upgrades. Argo CD and `helm template` cannot keep it, so name your own there.
+credentialsSecret: ""
+
+tls: # Roost's pods always use mutual TLS with roles among themselves (docs/operate/security.md)
+  enabled: false # take their certificates from cert-manager's CSI driver, and serve the API and metrics over TLS too; without gateway.tokens, gRPC clients need a certificate from the same issuer
   issuer: {name: roost, kind: Issuer, group: cert-manager.io}
   trustDomain: roost
   gatewayNames: [] # more DNS names for the gateway's certificate, such as that of its LoadBalancer
 
-networkPolicy: true # only Roost pods can reach the coordinator, workers and sidecars; metrics stay open to the cluster
-podMonitors: false # for the Prometheus operator; with tls, scrapes use a client certificate
+networkPolicy: true # beside the credentials: other pods can reach only the gateways and the metrics ports
+podMonitors: false # for the Prometheus operator, with the metrics token
 prometheusRules: false # the recording rules and alerts, for the Prometheus operator
 grafanaDashboards: false # a ConfigMap with the label grafana_dashboard, which Grafana's sidecar loads
 monitoringLabels: {} # for those 3 kinds of objects, such as {release: kube-prometheus-stack}

@@ -1,4 +1,4 @@
-# Mutual TLS with roles, PostgreSQL, autoscaled gateways, and monitoring for the Prometheus operator. docs/deploy/kubernetes.md has the steps.
+# TLS from cert-manager, PostgreSQL, autoscaled gateways, and monitoring for the Prometheus operator. docs/deploy/kubernetes.md has the steps.
 coordinator: {replicas: 3, databaseSecret: roost-database}
 workers:
   count: 8

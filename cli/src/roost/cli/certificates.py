@@ -72,9 +72,17 @@ class CertificateAuthority:
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(x509.SubjectAlternativeName([identity, *hosts]), critical=False)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+            .add_extension(self._key_identifier(), critical=False)
             .sign(self.key, hashes.SHA256())
         )
+
+    def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        """Return the identifier by which verifiers find this CA. Other tools, such as Helm, derive it from the key in other ways."""
+        try:
+            stated = self.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+        except x509.ExtensionNotFound:
+            return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(stated)
 
 
 def make_authority(folder: Path, trust_domain: str) -> None:
@@ -135,7 +143,7 @@ def new_key() -> ec.EllipticCurvePrivateKey:
 def load_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
     """Read the private key in `path`, or create an owner-only key file there. Raises InvalidField for an invalid file, or OSError."""
     if not path.exists():
-        replace_file(path, _key_pem(new_key()), SECRET_MODE)
+        replace_file(path, key_pem(new_key()), SECRET_MODE)
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)
     except (ValueError, TypeError) as error:
@@ -210,10 +218,11 @@ def _subject_alt_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
 def _write(folder: Path, name: str, key: ec.EllipticCurvePrivateKey, certificate: x509.Certificate) -> Path:
     """Write the key file, then the certificate file. A server that reloads in between sees a mismatch and keeps its old pair."""
     path = folder / f"{name}.pem"
-    replace_file(path.with_suffix(".key"), _key_pem(key), SECRET_MODE)
+    replace_file(path.with_suffix(".key"), key_pem(key), SECRET_MODE)
     replace_file(path, certificate_pem(certificate), SHARED)
     return path
 
 
-def _key_pem(key: ec.EllipticCurvePrivateKey) -> str:
+def key_pem(key: ec.EllipticCurvePrivateKey) -> str:
+    """Encode a private key as unencrypted PEM text."""
     return key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()

@@ -9,9 +9,8 @@ app.kubernetes.io/component: {{ .component }}
 {{- /* A pod's labels and annotations, given its `component` and that one's `values`. The chart's own labels and `annotations` win. */}}
 {{- define "roost.pod-metadata" -}}
 labels: {{- merge (include "roost.labels" . | fromYaml) (.values.podLabels | default dict) | toYaml | nindent 2 }}
-{{- with merge dict (.annotations | default dict) (.values.podAnnotations | default dict) }}
-annotations: {{- toYaml . | nindent 2 }}
-{{- end }}
+{{- $default := dict "kubectl.kubernetes.io/default-container" (splitList "-" .component | first) }}
+annotations: {{- merge dict (.annotations | default dict) (.values.podAnnotations | default dict) $default | toYaml | nindent 2 }}
 {{- end }}
 
 {{- /* The user and the groups of every pod, as YAML. */}}
@@ -120,7 +119,7 @@ lifecycle:
   preStop: {exec: {command: [sh, -c, 'touch "${TMPDIR:-/tmp}/roost-rollout"; sleep {{ .seconds }}']}}
 {{- end }}
 
-{{- /* The `size` and `class` of a pool's volume claim template, as YAML. Kubernetes forbids changing the template of a StatefulSet, so
+{{- /* The `size` and `class` of a StatefulSet's volume claim template, as YAML. Kubernetes forbids changing the template of a StatefulSet, so
 an existing StatefulSet keeps its own. `pending` is then true if the values differ from it, and NOTES.txt explains how to apply them. */}}
 {{- define "roost.storage" -}}
 {{- $storage := dict "size" (toString .values.storage) "class" (.values.storageClass | default "" | toString) }}
@@ -133,6 +132,17 @@ an existing StatefulSet keeps its own. `pending` is then true if the values diff
 {{- toYaml $storage }}
 {{- end }}
 
+{{- /* The gateways' `name`, `component` and storage `values`, as YAML in the form of a pool. */}}
+{{- define "roost.gateways" -}}
+{{- $values := dict "storage" (.Values.gateway.storage | default "1Gi") "storageClass" .Values.workers.storageClass }}
+{{- toYaml (dict "name" (printf "%s-gateway" .Release.Name) "component" "gateway" "values" $values) }}
+{{- end }}
+
+{{- /* "true" unless the user has declined keys. */}}
+{{- define "roost.requires-keys" -}}
+{{ if ne (toString .Values.gateway.requireKeys) "false" }}true{{ end }}
+{{- end }}
+
 {{- /* A Kubernetes quantity in bytes. The API server rewrites quantities, such as 1024Gi to 1Ti, so their text cannot be compared. */}}
 {{- define "roost.bytes" -}}
 {{- $units := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}
@@ -141,7 +151,8 @@ an existing StatefulSet keeps its own. `pending` is then true if the values diff
 {{- end }}
 
 {{- /* Readiness uses the health check, of `service` if that is given. Startup and liveness only check the port, so that a draining process is not killed.
-With `name`, startup also waits until DNS resolves that name to this pod. The final dot bypasses the pod's own hosts file. */}}
+With `name`, startup also waits until DNS resolves that name to this pod. The final dot bypasses the pod's own hosts file.
+The kubelet's own gRPC probe has no TLS, so it serves only a port that `is_plain`. */}}
 {{- define "roost.probes" -}}
 startupProbe:
   {{- if .name }}
@@ -162,7 +173,7 @@ livenessProbe:
   tcpSocket: {port: {{ .port }}}
   periodSeconds: 10
 readinessProbe:
-  {{- if .root.Values.tls.enabled }}
+  {{- if not .is_plain }}
   exec:
     command:
       - python
@@ -182,48 +193,12 @@ readinessProbe:
   periodSeconds: 5
 {{- end }}
 
-{{- /* TLS and authentication settings for a process. `as` is the service part of its environment variable names. */}}
-{{- define "roost.trust" -}}
-{{- if .root.Values.tls.enabled -}}
-- {name: ROOST_{{ .as }}_TLS_CERTIFICATE, value: /certificates/tls.crt}
-- {name: ROOST_{{ .as }}_TLS_KEY, value: /certificates/tls.key}
-- {name: ROOST_{{ .as }}_METRICS_TLS, value: "true"}
-{{- if not (and (eq .as "GATEWAY") .root.Values.gateway.tokens) }}{{/* with an authority, gRPC would require a certificate from token holders too */}}
-- {name: ROOST_{{ .as }}_TLS_AUTHORITY, value: /certificates/ca.crt}
-{{- end }}
-- {name: ROOST_{{ .as }}_TRUST_DOMAIN, value: {{ .root.Values.tls.trustDomain | quote }}}
-{{- if eq .as "GOSSIP" }}
-- {name: ROOST_GOSSIP_INSECURE, value: "true"} # gossip is not encrypted; the network policy restricts access
-{{- end }}
-{{- else -}}
-- {name: ROOST_{{ .as }}_INSECURE, value: "true"} # the network policy restricts access
-{{- end }}
-{{- end }}
-
-{{- define "roost.certificates" -}}
-- name: {{ .volume | default "certificates" }}
-  csi:
-    driver: csi.cert-manager.io
-    readOnly: true
-    volumeAttributes:
-      csi.cert-manager.io/issuer-name: {{ .root.Values.tls.issuer.name | quote }}
-      csi.cert-manager.io/issuer-kind: {{ .root.Values.tls.issuer.kind | quote }}
-      csi.cert-manager.io/issuer-group: {{ .root.Values.tls.issuer.group | quote }}
-      csi.cert-manager.io/dns-names: {{ printf "localhost,%s" .names | quote }}
-      csi.cert-manager.io/ip-sans: "127.0.0.1"
-      csi.cert-manager.io/uri-sans: "spiffe://{{ .root.Values.tls.trustDomain }}/{{ .role }}/{{ .holder }}"
-      csi.cert-manager.io/key-usages: "digital signature,server auth,client auth"
-      {{- with (include "roost.identity" .root | fromYaml).fsGroup }}
-      csi.cert-manager.io/fs-group: {{ int . | quote }}
-      {{- end }}
-{{- end }}
-
 {{- /* A replaced pod keeps its name but not its address. A rollout therefore waits for DNS caches to expire before it takes the next pod. */}}
 {{- define "roost.rollout-pause" -}}
 minReadySeconds: {{ hasKey .Values "dnsCacheSeconds" | ternary .Values.dnsCacheSeconds 30 | int }}
 {{- end }}
 
-{{- /* The host that a worker pod advertises. An IP address is never stale, but certificates can only name the pod. */}}
+{{- /* The host that a worker pod advertises. An IP address is never stale, but cert-manager's certificates can only name the pod. */}}
 {{- define "roost.advertised-host" -}}
 {{ if .root.Values.tls.enabled }}$(POD_NAME).{{ .name }}.{{ include "roost.domain" .root }}{{ else }}$(POD_IP){{ end }}
 {{- end }}

@@ -1,7 +1,7 @@
 {{- /* The keys of each map in values.schema.json, which templates cannot read. */}}
 {{- define "roost.known-keys" -}}
-.: [images, models, tenants, coordinator, workers, sidecars, gateway, ingress, tls, networkPolicy, podMonitors, clusterDomain, dnsCacheSeconds,
-  pools, podSecurityContext, prometheusRules, grafanaDashboards, monitoringLabels, global, enabled]
+.: [images, models, tenants, coordinator, workers, sidecars, gateway, ingress, credentialsSecret, tls, networkPolicy, podMonitors, clusterDomain,
+  dnsCacheSeconds, pools, podSecurityContext, prometheusRules, grafanaDashboards, monitoringLabels, global, enabled]
 .images.: [registry, tag, pullPolicy, pullSecrets]
 .coordinator.: [enabled, replicas, storage, databaseSecret, databaseSecretKey, resources, env, envFrom, podLabels, podAnnotations, nodeSelector,
   tolerations, affinity, topologySpreadConstraints, priorityClassName, serviceAccountName, volumes, volumeMounts]
@@ -12,7 +12,7 @@
 .sidecars.: [resources, env, envFrom]
 .gateway.: [replicas, mostReplicas, service, serviceAnnotations, preStopSeconds, drainSeconds, requireKeys, tokens, metricsTokenSecret, resources, env,
   envFrom, podLabels, podAnnotations, nodeSelector, tolerations, affinity, topologySpreadConstraints, priorityClassName, serviceAccountName, volumes,
-  volumeMounts]
+  volumeMounts, storage]
 .ingress.: [hosts, grpcHosts, parentRefs, className, tlsSecret, annotations]
 .tls.: [enabled, issuer, trustDomain, gatewayNames]
 .tls.issuer.: [name, kind, group]

@@ -6,6 +6,7 @@
 {{- $pod := dict "root" . "component" "coordinator" "values" .Values.coordinator "spreads" $several }}
 {{- $account := .Values.coordinator.serviceAccountName | default $name }}
 {{- $storage := include "roost.coordinator-storage" . }}
+{{- $trust := dict "root" . "roles" (list "coordinator" "operator") "holder" $name "names" (printf "%s,%s,${POD_NAME}.%s" $name $domain $domain) }}
 {{- if $storage }}
 {{- /* Not a volumeClaimTemplate, which an existing StatefulSet cannot gain. An existing claim keeps its class and size. */}}
 {{- $live := (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $name).spec | default dict }}
@@ -54,6 +55,9 @@ spec:
       {{- if and $several (not .Values.coordinator.serviceAccountName) }}
       serviceAccountName: {{ $name }}
       {{- end }}
+      {{- with include "roost.signer" (merge (dict "image" "coordinator" "resources" .Values.coordinator.resources) $trust) }}
+      initContainers: {{- nindent 8 . }}
+      {{- end }}
       containers:
         - name: coordinator
           {{- include "roost.container" (dict "root" . "image" "coordinator") | nindent 10 }}
@@ -74,10 +78,8 @@ spec:
             {{- if $several }}
             - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             {{- end }}
-            {{- if .Values.tls.enabled }}
-            - {name: certificates, mountPath: /certificates, readOnly: true}
+            {{- include "roost.trust-mounts" "coordinator" | nindent 12 }}
             - {name: operator-certificates, mountPath: /operator-certificates, readOnly: true}
-            {{- end }}
             {{- with .Values.coordinator.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -102,11 +104,7 @@ spec:
               - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
         {{- end }}
-        {{- if .Values.tls.enabled }}
-        {{- $names := printf "%s,%s,${POD_NAME}.%s" $name $domain $domain }}
-        {{- include "roost.certificates" (dict "root" . "role" "coordinator" "holder" $name "names" $names) | nindent 8 }}
-        {{- include "roost.certificates" (dict "root" . "role" "operator" "holder" "kubectl" "names" $name "volume" "operator-certificates") | nindent 8 }}
-        {{- end }}
+        {{- include "roost.trust-volumes" $trust | nindent 8 }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -118,9 +116,7 @@ data:
     #!/bin/sh
     # Runs `roost` as an operator, against whichever coordinator leads.
     export ROOST_COORDINATOR={{ include "roost.coordinators" (dict "root" . "from" 0 "to" .Values.coordinator.replicas) }}
-    {{- if .Values.tls.enabled }}
     export ROOST_TLS_AUTHORITY=/operator-certificates/ca.crt ROOST_TLS_CERTIFICATE=/operator-certificates/tls.crt ROOST_TLS_KEY=/operator-certificates/tls.key
-    {{- end }}
     exec roost "$@"
 {{- if $several }}
 ---

@@ -2,11 +2,19 @@
 {{- $name := printf "%s-gateway" .Release.Name }}
 {{- $pod := dict "root" . "component" "gateway" "values" .Values.gateway "spreads" true }}
 {{- $preStop := int (dig "preStopSeconds" 5 .Values.gateway) }}
-{{- if and .Values.gateway.tokens (not .Values.tls.enabled) }}
-{{- fail "gateway.tokens needs tls.enabled=true: a gateway does not accept tokens in plain text" }}
+{{- $has_tls := include "roost.gateway-tls" . }}
+{{- $storage := include "roost.storage" (set (include "roost.gateways" . | fromYaml) "root" .) | fromYaml }}
+{{- $names := list $name (printf "%s.%s.svc" $name .Release.Namespace) (printf "%s.%s" $name (include "roost.domain" .)) }}
+{{- $names = concat $names ((.Values.ingress).hosts | default list) ((.Values.ingress).grpcHosts | default list) (.Values.tls.gatewayNames | default list) }}
+{{- $trust := dict "root" . "roles" (list "gateway") "holder" $name "names" (uniq $names | join ",") }}
+{{- if and (include "roost.requires-keys" .) (not $has_tls) (not (include "roost.has-database" .)) }}
+{{- fail "API keys need a database: set coordinator.databaseSecret, or run one coordinator with storage. Otherwise set gateway.tokens, or let every caller in with gateway.requireKeys=false" }}
 {{- end }}
-{{- if and .Values.gateway.requireKeys .Values.coordinator.enabled (not .Values.tls.enabled) (not (include "roost.has-database" .)) }}
-{{- fail "gateway.requireKeys needs a database for the keys: set coordinator.databaseSecret, or run one coordinator with storage" }}
+{{- if not (or (include "roost.requires-keys" .) $has_tls (hasKey .Values.gateway "storage")) }}
+{{- fail "--reuse-values would keep the former default gateway.requireKeys=false. Use --reset-then-reuse-values, which keeps only the values that you have set" }}
+{{- end }}
+{{- if lookup "apps/v1" "Deployment" .Release.Namespace $name }}
+{{- fail (printf "first stop the gateways of the former release, so that they store their usage records while they can reach the coordinator: kubectl --namespace %s delete deployment %s --cascade=foreground" .Release.Namespace $name) }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -19,10 +27,10 @@ metadata:
 spec:
   type: {{ .Values.gateway.service }}
   selector: {{- include "roost.labels" $labels | nindent 4 }}
-  ports: [{name: http, port: 8080{{ if .Values.tls.enabled }}, appProtocol: https{{ end }}}, {name: grpc, port: 9080{{ if not .Values.tls.enabled }}, appProtocol: kubernetes.io/h2c{{ end }}}]
+  ports: [{name: http, port: 8080{{ if $has_tls }}, appProtocol: https{{ end }}}, {name: grpc, port: 9080{{ if not $has_tls }}, appProtocol: kubernetes.io/h2c{{ end }}}]
 ---
 apiVersion: apps/v1
-kind: Deployment
+kind: StatefulSet # so that a pod's successor gets its volume, and sends the usage records that are left there
 metadata:
   name: {{ $name }}
   labels: {{- include "roost.labels" $labels | nindent 4 }}
@@ -30,8 +38,9 @@ spec:
   {{- if le (int .Values.gateway.mostReplicas) (int .Values.gateway.replicas) }}
   replicas: {{ .Values.gateway.replicas }}
   {{- end }}
-  strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 0}} # a new pod may be unable to get the keys
-  minReadySeconds: 30 # until a lone coordinator is back from the same upgrade; a pod of 0.5.0 does not wait to store its usage records
+  serviceName: {{ $name }}
+  podManagementPolicy: Parallel
+  minReadySeconds: 30 # until load balancers send requests to the new pod
   selector:
     matchLabels: {{- include "roost.labels" $labels | nindent 6 }}
   template:
@@ -39,26 +48,25 @@ spec:
     spec:
       {{- include "roost.pod" $pod | nindent 6 }}
       terminationGracePeriodSeconds: {{ add $preStop (include "roost.gateway-drain" .) 45 }} # preStop, the drain, the hand-over of stored responses, and time to exit
+      {{- with include "roost.signer" (merge (dict "image" "gateway" "resources" .Values.gateway.resources) $trust) }}
+      initContainers: {{- nindent 8 . }}
+      {{- end }}
       containers:
         - name: gateway
           {{- include "roost.container" (dict "root" . "image" "gateway") | nindent 10 }}
           {{- include "roost.env" (dict "defaults" (include "roost.gateway-env" .) "values" .Values.gateway) | nindent 10 }}
           ports: [{name: http, containerPort: 8080}, {name: grpc, containerPort: 9080}, {name: metrics, containerPort: 9180}]
-          {{- include "roost.probes" (dict "root" . "port" 9080 "service" "roost.Ready") | nindent 10 }}
+          {{- include "roost.probes" (dict "root" . "port" 9080 "service" "roost.Ready" "is_plain" (not $has_tls)) | nindent 10 }}
           {{- include "roost.pre-stop" (dict "seconds" $preStop) | nindent 10 }}
           resources: {{- toYaml .Values.gateway.resources | nindent 12 }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             - {name: state, mountPath: /var/lib/roost/state}
+            - {name: spool, mountPath: /var/lib/roost/state/spool}
             {{- if .Values.tenants }}
             - {name: tenants, mountPath: /tenants, readOnly: true}
             {{- end }}
-            {{- if .Values.tls.enabled }}
-            - {name: certificates, mountPath: /certificates, readOnly: true}
-            {{- end }}
-            {{- if include "roost.metrics-secret" . }}
-            - {name: metrics-token, mountPath: /metrics-token, readOnly: true}
-            {{- end }}
+            {{- include "roost.trust-mounts" "gateway" | nindent 12 }}
             {{- if .Values.gateway.tokens }}
             - {name: tokens, mountPath: /tokens, readOnly: true}
             {{- end }}
@@ -70,21 +78,22 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
         - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
-        - {name: state, emptyDir: {sizeLimit: 512Mi}} # survives a restart of the container, but not of the pod
+        - {name: state, emptyDir: {sizeLimit: 256Mi}} # the copy of the keys ends with the pod, or one that is scaled up again could accept revoked keys
         {{- if .Values.tenants }}
         - {name: tenants, configMap: {name: {{ .Release.Name }}-tenants}}
-        {{- end }}
-        {{- with include "roost.metrics-secret" . }}
-        - {name: metrics-token, secret: {secretName: {{ . }}, defaultMode: 0440}}
         {{- end }}
         {{- if .Values.gateway.tokens }}
         - {name: tokens, secret: {secretName: {{ .Values.gateway.tokens }}, defaultMode: 0440}}
         {{- end }}
-        {{- if .Values.tls.enabled }}
-        {{- $names := list $name (printf "%s.%s.svc" $name .Release.Namespace) (printf "%s.%s" $name (include "roost.domain" .)) }}
-        {{- $names = concat $names ((.Values.ingress).hosts | default list) ((.Values.ingress).grpcHosts | default list) (.Values.tls.gatewayNames | default list) | uniq | join "," }}
-        {{- include "roost.certificates" (dict "root" . "role" "gateway" "holder" $name "names" $names) | nindent 8 }}
+        {{- include "roost.trust-volumes" $trust | nindent 8 }}
+  volumeClaimTemplates:
+    - metadata: {name: spool}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $storage.class }}
+        storageClassName: {{ quote . }}
         {{- end }}
+        resources: {requests: {storage: {{ quote $storage.size }}}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -103,26 +112,10 @@ metadata:
   name: {{ $name }}
   labels: {{- include "roost.labels" $labels | nindent 4 }}
 spec:
-  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: {{ $name }}}
+  scaleTargetRef: {apiVersion: apps/v1, kind: StatefulSet, name: {{ $name }}}
   minReplicas: {{ .Values.gateway.replicas }}
   maxReplicas: {{ .Values.gateway.mostReplicas }}
   metrics: [{type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 70}}}]
-{{- end }}
-{{- with ternary "" (include "roost.metrics-secret" .) (not (empty .Values.gateway.metricsTokenSecret)) }}
-{{- $token := dig "data" "token" (randAlphaNum 43 | b64enc) (lookup "v1" "Secret" $.Release.Namespace .) }}
----
-apiVersion: v1
-kind: Secret
-metadata:
-  name: {{ . }}
-  labels: {{- include "roost.labels" $labels | nindent 4 }}
-data:
-  token: {{ $token | quote }}
-{{- end }}
-
-{{- /* The name of the Secret with the token that Prometheus needs, if any. With TLS, it has a certificate or a token of gateway.tokens. */}}
-{{- define "roost.metrics-secret" }}
-{{- if and .Values.gateway.requireKeys (not .Values.tls.enabled) }}{{ .Values.gateway.metricsTokenSecret | default (printf "%s-metrics-token" .Release.Name) }}{{ end }}
 {{- end }}
 
 {{- /* The drain timeout in whole seconds. A variable in gateway.env overrides gateway.drainSeconds. */}}
@@ -144,19 +137,14 @@ data:
 - {name: ROOST_GATEWAY_DRAIN_TIMEOUT_S, value: {{ include "roost.gateway-drain" . | quote }}}
 - {name: ROOST_GATEWAY_LOG_FORMAT, value: json}
 - {name: ROOST_GATEWAY_STATE_DIR, value: /var/lib/roost/state}
-{{- if .Values.gateway.requireKeys }}
-- {name: ROOST_GATEWAY_REQUIRE_KEYS, value: "true"}
-{{- end }}
-{{- if include "roost.metrics-secret" . }}
-- {name: ROOST_GATEWAY_METRICS_TOKEN_FILE, value: /metrics-token/token}
-{{- end }}
+- {name: ROOST_GATEWAY_REQUIRE_KEYS, value: {{ include "roost.requires-keys" . | default "false" | quote }}}
 {{- if .Values.tenants }}
 - {name: ROOST_GATEWAY_TENANTS, value: /tenants/tenants.toml}
 {{- end }}
 {{- include "roost.trust" (dict "root" . "as" "GATEWAY") | nindent 0 }}
-{{- if .Values.tls.enabled }}
 - {name: ROOST_GATEWAY_CLUSTER_AUTHORITY, value: /certificates/ca.crt}
-{{- end }}
+- {name: ROOST_GATEWAY_CLUSTER_CERTIFICATE, value: /certificates/tls.crt}
+- {name: ROOST_GATEWAY_CLUSTER_KEY, value: /certificates/tls.key}
 {{- if .Values.gateway.tokens }}
 - {name: ROOST_GATEWAY_TOKENS, value: /tokens/tokens}
 {{- end }}

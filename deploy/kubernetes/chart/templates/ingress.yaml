@@ -1,5 +1,6 @@
 {{- $ingress := .Values.ingress | default dict }}
 {{- $name := printf "%s-gateway" .Release.Name }}
+{{- $has_tls := not (empty (include "roost.gateway-tls" .)) }}
 {{- $labels := include "roost.labels" (dict "root" . "component" "gateway") }}
 {{- if and (not (or $ingress.hosts $ingress.grpcHosts)) (or $ingress.className $ingress.tlsSecret $ingress.annotations $ingress.parentRefs) }}
 {{- fail "ingress.hosts is empty: list the Ingress's host names there, or remove the other ingress values" }}
@@ -25,7 +26,7 @@ spec:
       timeouts: {request: 0s} # a response may take minutes
       {{- end }}
 {{- else if $hosts }}
-{{- $protocol := ternary (ternary "GRPCS" "GRPC" $.Values.tls.enabled) (ternary "HTTPS" "" $.Values.tls.enabled) $is_grpc }}
+{{- $protocol := ternary (ternary "GRPCS" "GRPC" $has_tls) (ternary "HTTPS" "" $has_tls) $is_grpc }}
 {{- $backend := ternary dict (dict "nginx.ingress.kubernetes.io/backend-protocol" $protocol) (empty $protocol) }}
 {{- $given := $ingress.annotations | default dict }}
 ---

@@ -48,15 +48,8 @@ spec:
       tlsConfig:
         serverName: localhost # pods are scraped by IP address, and every certificate also includes this name
         ca: {secret: {name: {{ $shown }}, key: ca.crt}}
-        cert: {secret: {name: {{ $shown }}, key: tls.crt}}
-        keySecret: {name: {{ $shown }}, key: tls.key}
-      {{- if and (eq $component "gateway") $.Values.gateway.tokens }}
-      authorization: {credentials: {name: {{ $.Values.gateway.tokens }}, key: prometheus}}
       {{- end }}
-      {{- end }}
-      {{- if and (eq $component "gateway") (include "roost.metrics-secret" $) }}
-      authorization: {credentials: {name: {{ include "roost.metrics-secret" $ }}, key: token}}
-      {{- end }}
+      authorization: {credentials: {{ include "roost.metrics-token" $ }}}
       relabelings:
         - {sourceLabels: [__meta_kubernetes_pod_container_name], regex: sidecar, targetLabel: job, replacement: roost-gossip}
         - {sourceLabels: [__meta_kubernetes_pod_container_name], regex: (coordinator|worker|gateway), targetLabel: job, replacement: roost-$1}
@@ -66,7 +59,7 @@ spec:
 {{- if .Values.tls.enabled }}
 ---
 apiVersion: cert-manager.io/v1
-kind: Certificate
+kind: Certificate # its Secret gives Prometheus the issuer's CA
 metadata:
   name: {{ $shown }}
   labels: {{- include "roost.labels" (dict "root" . "component" "prometheus") | nindent 4 }}

@@ -11,7 +11,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from: [{{ toJson $ours }}]
-    - ports: [{port: 9100}, {port: 9101}, {port: 9201}, {port: 9180}] # metrics
+    - ports: [{port: 9100}, {port: 9101}, {port: 9201}, {port: 9180}] # metrics, which need a token
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

@@ -3,6 +3,7 @@
 {{- $name := .name }}
 {{- $domain := printf "%s.%s" $name (include "roost.domain" .root) }}
 {{- $storage := include "roost.storage" . | fromYaml }}
+{{- $trust := dict "root" .root "roles" (list "worker" "sidecar") "holder" "${POD_NAME}" "names" (printf "${POD_NAME}.%s" $domain) }}
 {{- $autoscaling := .values.autoscaling | default dict }}
 {{- if and (int $autoscaling.maxCount) (lt (int $autoscaling.maxCount) (int .values.count)) }}
 {{- fail (printf "%s: autoscaling.maxCount is below count; raise it, or set it to 0 for no autoscaling" $name) }}
@@ -48,6 +49,9 @@ spec:
       {{- include "roost.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ add (mul 2 (include "roost.worker-drain" . | default 1200 | float64 | ceil)) 315 }} # the replacements, the drain, up to 300 s with --keep-conversations, and time to exit
       initContainers:
+        {{- with include "roost.signer" (merge (dict "image" "gossip" "resources" .root.Values.sidecars.resources) $trust) }}
+        {{- nindent 8 . }}
+        {{- end }}
         - name: sidecar
           restartPolicy: Always # native sidecar: starts before the worker and stops after it
           {{- include "roost.container" (dict "root" .root "image" "gossip") | nindent 10 }}
@@ -63,9 +67,8 @@ spec:
           volumeMounts:
             - {name: catalogue, {{ $catalogue }}, readOnly: true}
             - {name: tmp, mountPath: /tmp}
-            {{- if .root.Values.tls.enabled }}
-            - {name: sidecar-certificates, mountPath: /certificates, readOnly: true}
-            {{- end }}
+            - {name: gossip-keys, mountPath: /gossip-keys, readOnly: true}
+            {{- include "roost.trust-mounts" "sidecar" | nindent 12 }}
       containers:
         - name: worker
           {{- include "roost.container" (dict "root" .root "image" "worker" "override" .values.image) | nindent 10 }}
@@ -78,9 +81,7 @@ spec:
             - {name: files, mountPath: /var/lib/roost/models}
             - {name: catalogue, {{ $catalogue }}, readOnly: true}
             - {name: tmp, mountPath: /tmp}
-            {{- if .root.Values.tls.enabled }}
-            - {name: certificates, mountPath: /certificates, readOnly: true}
-            {{- end }}
+            {{- include "roost.trust-mounts" "worker" | nindent 12 }}
             {{- if .root.Values.tenants }}
             - {name: tenants, mountPath: /tenants, readOnly: true}
             {{- end }}
@@ -102,11 +103,9 @@ spec:
         {{- with .values.volumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-        {{- if .root.Values.tls.enabled }}
-        {{- $holder := dict "root" .root "holder" "${POD_NAME}" "names" (printf "${POD_NAME}.%s" $domain) }}
-        {{- include "roost.certificates" (merge (dict "role" "worker") $holder) | nindent 8 }}
-        {{- include "roost.certificates" (merge (dict "role" "sidecar" "volume" "sidecar-certificates") $holder) | nindent 8 }}
-        {{- end }}
+        - name: gossip-keys
+          secret: {secretName: {{ include "roost.credentials" .root | quote }}, items: [{key: gossip.keys, path: gossip.keys}], defaultMode: 0440}
+        {{- include "roost.trust-volumes" $trust | nindent 8 }}
   volumeClaimTemplates:
     - metadata: {name: files}
       spec:
@@ -176,9 +175,8 @@ spec:
 - {name: ROOST_GOSSIP_MODELS, value: /etc/roost/models.toml}
 - {name: ROOST_GOSSIP_LOG_FORMAT, value: json}
 {{- include "roost.trust" (dict "root" .root "as" "GOSSIP") | nindent 0 }}
-{{- if .root.Values.tls.enabled }}
 - {name: ROOST_GOSSIP_PEER_TLS_AUTHORITY, value: /certificates/ca.crt}
-{{- end }}
+- {name: ROOST_GOSSIP_KEY_FILE, value: /gossip-keys/gossip.keys}
 {{- end }}
 
 {{- define "roost.worker-env" }}
@@ -207,10 +205,8 @@ spec:
 - {name: ROOST_WORKER_MEMORY, value: {{ ternary (int64 .) . (kindIs "float64" .) | quote }}}
 {{- end }}
 {{- include "roost.trust" (dict "root" .root "as" "WORKER") | nindent 0 }}
-{{- if .root.Values.tls.enabled }}
 - {name: ROOST_WORKER_COORDINATOR_TLS_AUTHORITY, value: /certificates/ca.crt}
 - {name: ROOST_WORKER_SIDECAR_TLS_AUTHORITY, value: /certificates/ca.crt}
-{{- end }}
 {{- end }}
 
 {{- /* workers.drainSeconds as text, in which 0 counts as set. Empty for the worker's own defaults. */}}

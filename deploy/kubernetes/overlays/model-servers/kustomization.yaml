@@ -1,9 +1,15 @@
 # Run a model server in each worker pod. A proxy sends requests to the servers directly, with Roost's gateway as the InferencePool's
 # endpoint picker. The proxy must support the Gateway API Inference Extension; its Gateway is named inference-gateway here.
+# The proxy calls the picker and the servers without a key, so this overlay declines keys: every pod that reaches them can use the model.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base, pool.yaml]
 patches:
+  - patch: |
+      apiVersion: apps/v1
+      kind: StatefulSet
+      metadata: {name: roost-gateway}
+      spec: {template: {spec: {containers: [{name: gateway, env: [{name: ROOST_GATEWAY_REQUIRE_KEYS, value: "false"}]}]}}}
   - target: {kind: ConfigMap, name: roost-models}
     patch: |
       - op: replace
