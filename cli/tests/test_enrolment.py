@@ -40,6 +40,7 @@ from roost.client.transport.channels import ChannelCache
 from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
 from roost.gateway.settings import GatewaySettings
+from roost.service.auth.revocations import PeerCertificate, RevokedCertificates
 from roost.service.rpc.channels import open_channel
 from roost.service.rpc.server_tls import server_context
 
@@ -290,6 +291,22 @@ def test_renewal_needs_membership_and_the_members_key(first):
     assert first.audited()[-1].items() >= {"event": "renewal_refused", "reason": "NOT_A_MEMBER", "node": "a"}.items()
 
 
+def test_a_removed_machine_needs_a_token_that_it_has_never_used(first):
+    used, unused = [first.token(), first.token()], first.token()
+    for token in used:
+        _, config = first.join("a", "10.0.0.2", token=token)
+    first_machine.remove_machine(first.folder, "a")
+    for token in used:
+        with pytest.raises(errors.JoinTokenRevoked):
+            first.join("b", "10.0.0.2", token=token)
+
+    _, again = first.join("a", "10.0.0.2", token=unused)
+    revoked = RevokedCertificates(first.folder.path / "authority.revoked")
+    for grant, is_revoked in ((config.grant, True), (again.grant, False)):
+        not_before = x509.load_pem_x509_certificate(grant.certificate.encode()).not_valid_before_utc.timestamp()
+        assert revoked.refuses(PeerCertificate(("worker/a",), not_before)) is is_revoked
+
+
 def test_a_renewal_may_move_only_to_the_address_that_it_comes_from(first):
     key = new_key()
     first.issuer.respond(messages.JOIN_PATH, first.request(csr=csr_of(key)), "10.0.0.2")
@@ -333,7 +350,7 @@ def test_a_machine_that_cannot_renew_after_a_move_is_ready_only_if_it_needs_no_a
 def test_a_sidecar_that_restarts_after_a_move_gets_the_present_gossip_keys(tmp_path, monkeypatch):
     started_with = []
 
-    async def supervise(_specs, _logs, _renewing, follow_address, _announcing):
+    async def supervise(_specs, _logs, _renewing, _revocations, follow_address, _announcing):
         started_with.append(keys.read_text())
         if len(started_with) == 1:
             keys.write_text("keys that were retired while this machine slept")

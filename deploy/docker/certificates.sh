@@ -19,6 +19,7 @@ sign() { # VOLUME ROLE NAME [HOST]; a server also gets the name at which other m
   pem=$(roost certs add "$authority" "$2" "$3" $hosts)
   name=$(basename "$pem" .pem)
   hand_over "$1" authority.pem authority.pem
+  [ ! -e "$authority/authority.revoked" ] || hand_over "$1" authority.revoked authority.revoked
   hand_over "$1" "$name.key" own.key
   hand_over "$1" "$name.pem" own.pem
 }

@@ -26,7 +26,8 @@ services:
       ROOST_JOIN_PORT: ${ROOST_JOIN_PORT:-9443}
       ROOST_PORT: ${ROOST_PORT:-9000}
     ports: ["${ROOST_JOIN_PORT:-9443}:9443"]
-    volumes: ["authority:/issued/authority", "scraping:/var/lib/roost/state"]
+    volumes_from: [certificates] # it signs with the CA, and hands the list of revoked certificates to every service
+    volumes: ["scraping:/var/lib/roost/state"]
     healthcheck: {test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/9443"], interval: 30s}
 
   renewal: # renews this machine's 90-day certificates once they are 30 days old

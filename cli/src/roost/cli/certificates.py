@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import datetime as dt
+import fcntl
 import ipaddress
 import os
 import re
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -18,8 +20,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from roost.cluster.errors import InvalidField
+from roost.service.auth.revocations import cutoffs_text, read_cutoffs, revocations_file
 from roost.service.auth.roles import Role
 from roost.service.files import PRIVATE_FOLDER, SHARED, make_folder, open_file
+from roost.service.process.startup import CannotStart
 
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3650
@@ -47,19 +51,28 @@ class CertificateSubject:
         # A worker and its sidecar have the same name, so the role tells their files apart.
         return self.name if self.name.startswith(self.role.value) else f"{self.role.value}-{self.name}"
 
+    @property
+    def identity(self) -> str:
+        """The role and name, as in the certificate's URI."""
+        return f"{self.role.value}/{quote(self.name, safe='')}"
+
 
 @dataclass(frozen=True, slots=True)
 class CertificateAuthority:
-    """A cluster's CA certificate and the private key that signs with it."""
+    """A cluster's CA certificate, the private key that signs with it, and the file that lists what it has revoked."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
+    revocations: Path
 
     def issue(
         self, trust_domain: str, holder: CertificateSubject, public_key: ec.EllipticCurvePublicKey, lifetime: dt.timedelta, now: dt.datetime
     ) -> x509.Certificate:
         """Sign a certificate for `public_key` that expires `lifetime` after `now`. Raises InvalidField if a host is invalid."""
-        identity = x509.UniformResourceIdentifier(f"spiffe://{trust_domain}/{holder.role.value}/{quote(holder.name, safe='')}")
+        # A certificate that is signed in the second of a revocation, or after the clock was set back, must not fall under it.
+        cutoff = read_revocations(self.revocations).get(holder.identity, 0)
+        now = max(now, dt.datetime.fromtimestamp(cutoff + 1, dt.UTC) + BACKDATE)
+        identity = x509.UniformResourceIdentifier(f"spiffe://{trust_domain}/{holder.identity}")
         hosts = _subject_alt_names(holder.hosts)
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if holder.hosts else [])]
         # OpenSSL treats the common name as a host name if a certificate lists no DNS name. With a space, it matches no host.
@@ -121,7 +134,31 @@ def load_authority(folder: Path) -> CertificateAuthority:
         raise InvalidField("folder", f"the CA in {folder} cannot be read: {error}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise InvalidField("folder", f"the CA in {folder} was not created by `roost certs init`; sign with its own tool")
-    return CertificateAuthority(certificate, key)
+    return CertificateAuthority(certificate, key, revocations_file(folder / f"{AUTHORITY}.pem"))
+
+
+def revoke(folder: Path, holders: Iterable[CertificateSubject]) -> Path:
+    """Revoke every certificate that the folder's CA has signed for the holders, and return the list's file.
+
+    Raises InvalidField if there is no CA or its list is damaged, or OSError.
+    """
+    file = load_authority(folder).revocations
+    with (folder / f"{AUTHORITY}.key").open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        cutoffs = read_revocations(file)
+        not_before = int(time.time() - BACKDATE.total_seconds())  # of a certificate that is signed now
+        for holder in holders:
+            cutoffs[holder.identity] = max(not_before, cutoffs.get(holder.identity, 0) + 1)
+        replace_file(file, cutoffs_text(cutoffs), SHARED)
+    return file
+
+
+def read_revocations(file: Path) -> dict[str, int]:
+    """Read a CA's list of revoked certificates. Raises InvalidField if it is damaged."""
+    try:
+        return dict(read_cutoffs(file))
+    except CannotStart as error:
+        raise InvalidField("folder", str(error)) from error
 
 
 def has_role(path: Path, role: Role) -> bool:

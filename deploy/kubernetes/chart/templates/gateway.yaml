@@ -138,6 +138,9 @@ spec:
 - {name: ROOST_GATEWAY_LOG_FORMAT, value: json}
 - {name: ROOST_GATEWAY_STATE_DIR, value: /var/lib/roost/state}
 - {name: ROOST_GATEWAY_REQUIRE_KEYS, value: {{ include "roost.requires-keys" . | default "false" | quote }}}
+{{- if not (include "roost.requires-keys" .) }}
+- {name: ROOST_GATEWAY_OWNER_ONLY, value: "true"} # the console and the metrics stay closed
+{{- end }}
 {{- if .Values.tenants }}
 - {name: ROOST_GATEWAY_TENANTS, value: /tenants/tenants.toml}
 {{- end }}

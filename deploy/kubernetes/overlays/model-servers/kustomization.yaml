@@ -9,7 +9,12 @@ patches:
       apiVersion: apps/v1
       kind: StatefulSet
       metadata: {name: roost-gateway}
-      spec: {template: {spec: {containers: [{name: gateway, env: [{name: ROOST_GATEWAY_REQUIRE_KEYS, value: "false"}]}]}}}
+      spec:
+        template:
+          spec:
+            containers:
+              - name: gateway
+                env: [{name: ROOST_GATEWAY_REQUIRE_KEYS, value: "false"}, {name: ROOST_GATEWAY_OWNER_ONLY, value: "true"}]
   - target: {kind: ConfigMap, name: roost-models}
     patch: |
       - op: replace

@@ -100,6 +100,10 @@ class EnrolmentClient:
 
         return self._post(messages.RENEW_PATH, request, EnrolmentGrant, authority)
 
+    def revocations_digest(self, authority: x509.Certificate) -> str:
+        """Return the digest of the cluster's list of revoked certificates."""
+        return self._post(messages.REVOCATIONS_PATH, JsonRecord, messages.RevocationsResponse, authority).digest
+
     def _post(self, path: str, request: Callable[[], JsonRecord], kind: type[Response], authority: x509.Certificate | None) -> Response:
         try:
             status, body = self._exchange(path, request, authority)
@@ -134,7 +138,7 @@ class EnrolmentClient:
                 self._check_is_first_machine(cast("ssl.SSLSocket", connection.sock))
             connection.request("POST", path, request().model_dump_json().encode(), {"Content-Type": "application/json"})
             with connection.getresponse() as response:
-                return response.status, response.read(messages.MAX_BODY_BYTES)
+                return response.status, response.read(messages.MAX_RESPONSE_BYTES)
 
     def _check_is_first_machine(self, connection: ssl.SSLSocket) -> None:
         """Raise WrongCluster unless the server's TLS certificate has the coordinator role.

@@ -1,6 +1,7 @@
 """Run the enrolment server of `roost init` alone, for docker-compose.init.yml, whose other services have containers of their own.
 
-It signs with the CA that deploy/docker/certificates.sh keeps in ROOST_CLUSTER_DIR, and lists the joined workers for Prometheus.
+It signs with the CA that deploy/docker/certificates.sh keeps in ROOST_CLUSTER_DIR, lists the joined workers for Prometheus, and hands
+the list of revoked certificates to the other containers.
 """
 
 from __future__ import annotations
@@ -16,17 +17,18 @@ from typing import Final
 
 import typer
 
-from roost.cli.certificates import replace_file
+from roost.cli.certificates import read_revocations, replace_file
 from roost.cli.enrolment.commands import INIT_DEFAULTS, JOIN_PORT
 from roost.cli.enrolment.first_machine import CLUSTER_FILE
 from roost.cli.enrolment.hosts import canonical_host, is_local_only
 from roost.cli.enrolment.issuer import CertificateIssuer
 from roost.cli.enrolment.server import EnrolmentServer, listening_socket
 from roost.cli.enrolment.services import tls_files
-from roost.cli.enrolment.state import FirstMachineConfig, StateFolder
+from roost.cli.enrolment.state import AUTHORITY_FILE, FirstMachineConfig, StateFolder
 from roost.cli.runner import handle_signals, run
 from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
+from roost.service.auth.revocations import cutoffs_text, revocations_file
 from roost.service.files import SHARED
 from roost.service.process.addresses import join
 from roost.service.rpc.server_tls import server_context
@@ -35,7 +37,7 @@ from roost.service.telemetry.exposition import WORKERS_PATH
 SERVICES: Final = ("coordinator", "gateway", "worker-1", "worker-2", "worker-3", "sidecar-1", "sidecar-2", "sidecar-3")
 TARGETS_FILE: Final = Path("/var/lib/roost/state/joined.json")
 GATEWAY_METRICS: Final = "gateway:9180"
-POLL_S: Final = 2.0
+POLL_S: Final = 1.0
 
 
 def config_of(environment: Mapping[str, str]) -> FirstMachineConfig:
@@ -65,6 +67,19 @@ async def _list_targets(folder: StateFolder, metrics_port: int) -> None:
         await asyncio.sleep(POLL_S)
 
 
+async def _hand_over_revocations(folder: StateFolder) -> None:
+    """Keep the list of revoked certificates beside each copy of the CA's certificate. Those are in the volumes next to `folder`."""
+    source = revocations_file(folder.path / AUTHORITY_FILE)
+    written: dict[str, int] = {}
+    while True:
+        if (revoked := read_revocations(source)) != written:
+            for authority in folder.path.parent.glob(f"*/{AUTHORITY_FILE}"):
+                if authority.parent != folder.path:
+                    replace_file(revocations_file(authority), cutoffs_text(revoked), SHARED)
+            written = revoked
+        await asyncio.sleep(POLL_S)
+
+
 async def _serve() -> None:
     folder = StateFolder(Path(os.environ["ROOST_CLUSTER_DIR"]))
     config = config_of(os.environ)
@@ -77,7 +92,9 @@ async def _serve() -> None:
         async with asyncio.TaskGroup() as tasks:
             serving = tasks.create_task(server.serve(listener))
             listing = tasks.create_task(_list_targets(folder, int(os.environ["ROOST_JOIN_METRICS_PORT"])))
+            handing = tasks.create_task(_hand_over_revocations(folder))
             await stop.wait()
+            handing.cancel()
             serving.cancel()
             listing.cancel()
 

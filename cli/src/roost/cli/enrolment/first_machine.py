@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
-from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, make_authority, replace_file, utc_text
+from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, make_authority, replace_file, revoke, utc_text
 from roost.cli.enrolment.background import READY_POLL_S, keep_renewed, wait_until_ready
 from roost.cli.enrolment.hosts import bind_address, default_node_name
 from roost.cli.enrolment.issuer import CertificateIssuer
@@ -95,6 +95,24 @@ def create_join_line(folder: StateFolder, ttl_s: float) -> str:
     return shlex.join(["roost", "join", join(config.hosts[0], config.port), token.text])
 
 
+def remove_machine(folder: StateFolder, name: str) -> list[str]:
+    """Remove a joined machine, revoke its credentials, and return the IDs of the join tokens that this revokes. Raises InvalidField.
+
+    This machine's services follow the changed files. The other machines fetch them: see `joined_machine.follow_revocations`.
+    """
+    with folder.registry() as registry:
+        token_ids = registry.remove(name, time.time())
+        folder.audit("node_removed", node=name, revoked_token_ids=token_ids)
+        revoke(folder.path, [CertificateSubject(role, name) for role in (Role.WORKER, Role.SIDECAR)])
+        if (folder.path / GOSSIP_KEYS_FILE).exists():  # all members share the key
+            _write_new_gossip_key(folder)
+    return token_ids
+
+
+def _write_new_gossip_key(folder: StateFolder) -> None:
+    replace_file(folder.path / GOSSIP_KEYS_FILE, f"{base64.b64encode(secrets.token_bytes(32)).decode()}\n", SECRET_MODE)
+
+
 def set_up(folder: StateFolder, config: FirstMachineConfig) -> CertificateIssuer:
     """Prepare the state folder of `roost init`: create any missing CA and tokens, renew this machine's certificates and save `config`.
 
@@ -117,7 +135,7 @@ def set_up(folder: StateFolder, config: FirstMachineConfig) -> CertificateIssuer
         lines = line_for(api_key, Role.CLIENT, "first"), line_for(console_token, Role.OPERATOR, OPERATOR)
         replace_file(path / TOKENS, "".join(f"{line}\n" for line in lines), SECRET_MODE)
     if config.has_sidecars and not (path / GOSSIP_KEYS_FILE).exists():
-        replace_file(path / GOSSIP_KEYS_FILE, f"{base64.b64encode(secrets.token_bytes(32)).decode()}\n", SECRET_MODE)
+        _write_new_gossip_key(folder)
     issuer = CertificateIssuer(folder, config)
     issuer.renew_own()
     replace_file(path / ENVIRONMENT_FILE, _operator_environment(folder, config), SECRET_MODE)

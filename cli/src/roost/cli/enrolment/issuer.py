@@ -13,7 +13,15 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from pydantic import ValidationError
 
-from roost.cli.certificates import CertificateSubject, certificate_pem, load_authority, load_or_create_key, replace_file, utc_text
+from roost.cli.certificates import (
+    CertificateSubject,
+    certificate_pem,
+    load_authority,
+    load_or_create_key,
+    read_revocations,
+    replace_file,
+    utc_text,
+)
 from roost.cli.enrolment import messages
 from roost.cli.enrolment.errors import AddressNotAllowed, EnrolmentRejected, NodeNameTaken, NotAMember, WrongCluster
 from roost.cli.enrolment.hosts import canonical_host, canonical_hosts, init_command
@@ -63,6 +71,8 @@ class CertificateIssuer:
 
     def respond(self, path: str, body: bytes, source: str) -> JsonRecord:
         """Handle a join or renewal request from the IP address `source`. Raises EnrolmentRejected, OSError or InvalidField."""
+        if path == messages.REVOCATIONS_PATH:
+            return messages.RevocationsResponse(digest=messages.digest_of(read_revocations(self._authority.revocations)))
         audited: AuditFields = {"peer": source}
         handlers = {messages.AUTHORITY_PATH: self._authority_for, messages.JOIN_PATH: self._enrol, messages.RENEW_PATH: self._renew}
         try:
@@ -163,7 +173,11 @@ class CertificateIssuer:
                 seeds=tuple(join(host, config.gossip_port) for host in (config.hosts[0], *others[:MAX_OTHER_SEEDS])),
             )
         return EnrolmentGrant(
-            certificate=self._sign(holder, key), coordinator_port=config.coordinator_port, sidecar=sidecar, hosts=holder.hosts
+            certificate=self._sign(holder, key),
+            coordinator_port=config.coordinator_port,
+            sidecar=sidecar,
+            hosts=holder.hosts,
+            revoked=read_revocations(self._authority.revocations),
         )
 
     def _expiry(self) -> float:

@@ -10,12 +10,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from roost.cli.certificates import SECRET_MODE, CertificateSubject, certificate_pem, load_or_create_key, replace_file
+from roost.cli.certificates import SECRET_MODE, CertificateSubject, certificate_pem, load_or_create_key, read_revocations, replace_file
 from roost.cli.enrolment.background import keep_renewed, validity_of, wait_until_ready
 from roost.cli.enrolment.client import EnrolmentClient
 from roost.cli.enrolment.errors import EnrolmentUnreachable, NotAMember
 from roost.cli.enrolment.hosts import canonical_hosts, is_local_only
 from roost.cli.enrolment.join_token import JoinToken
+from roost.cli.enrolment.messages import digest_of
 from roost.cli.enrolment.services import NODE_KEY_FILE, WORKER_FOLDER, enter_directory_of, joined_machine_processes, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, JoinedMachineConfig, StateFolder, WorkerFlags
 from roost.cli.exits import ExitCode
@@ -25,6 +26,7 @@ from roost.cli.runner import print_stderr
 from roost.client.transport.targets import parse_target
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.reach import NO_INBOUND, has_no_address
+from roost.service.auth.revocations import Cutoffs, cutoffs_text, merged, revocations_file
 from roost.service.auth.roles import Role
 from roost.service.config.follower import SNAPSHOT_FILE
 from roost.service.files import SHARED
@@ -34,6 +36,7 @@ NODE_FILE: Final = "node.json"
 WORKER_CERTIFICATE: Final = "worker.pem"
 ADDRESS_CHECK_S: Final = 1.0
 ROUTE_CHECK_S: Final = 10.0  # it may need a DNS lookup
+REVOCATIONS_CHECK_S: Final = 1.0
 REJECTED_RETRY_S: Final = 4.0  # each rejection is audited
 
 
@@ -70,6 +73,7 @@ def enrol(
     )
     with suppress(OSError, InvalidField):
         if folder.authority() != authority:  # with its copy of the previous cluster's database, the worker would refuse this one's
+            revocations_file(folder.path / AUTHORITY_FILE).unlink(missing_ok=True)
             (folder.path / WORKER_FOLDER / SNAPSHOT_FILE).unlink()
     replace_file(folder.path / AUTHORITY_FILE, certificate_pem(authority), SHARED)
     _save(folder, config, overwrite_gossip_keys=True)
@@ -95,7 +99,8 @@ def renew(folder: StateFolder, config: JoinedMachineConfig, *, is_starting: bool
     key = load_or_create_key(folder.path / NODE_KEY_FILE)
     grant = server.renew(folder.authority(), key, config.name, get_hosts, is_detected=not config.advertise)
     renewed = config.model_copy(update={"hosts": grant.hosts or hosts, "grant": grant, "own_host": own_host})
-    _save(folder, renewed, overwrite_gossip_keys=is_starting)
+    has_new_revocations = grant.revoked != config.grant.revoked  # the removal of a machine replaces the gossip key
+    _save(folder, renewed, overwrite_gossip_keys=is_starting or has_new_revocations)
     return renewed
 
 
@@ -116,6 +121,20 @@ class _Membership:
         """Return whether a worker's HOST:PORT is the one that this machine should have now."""
         config, host = self.config, address.rpartition(":")[0].strip("[]")
         return bool(config.advertise) or (host == config.hosts[0] and not is_lost(host))
+
+    async def follow_revocations(self) -> None:
+        """Renew as soon as the cluster revokes a certificate, since that brings its list and its gossip key. Raises NotAMember."""
+        server = EnrolmentClient(self.config.server_host, self.config.server_port)
+        authority = self._folder.authority()
+        while True:
+            await asyncio.sleep(REVOCATIONS_CHECK_S)
+            try:
+                if await asyncio.to_thread(server.revocations_digest, authority) != digest_of(self.config.grant.revoked):
+                    await asyncio.to_thread(self.renew)
+            except NotAMember:
+                raise
+            except RoostError, OSError:  # `keep_renewed` reports a lasting failure
+                await asyncio.sleep(REJECTED_RETRY_S)
 
     async def follow_address(self) -> None:
         """Get a new certificate whenever the detected address changes. The worker then advertises its host. Raises NotAMember."""
@@ -180,7 +199,8 @@ async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -
         print(f"Starting {', '.join(spec.name for spec in specs)}; state and logs in {folder.path}", flush=True)
         with suppress(RestartWanted):
             announcing = partial(_announce, folder, membership)
-            return await supervise(specs, folder.path / LOG_FOLDER, renewing, membership.follow_address, announcing)
+            jobs = renewing, membership.follow_revocations, membership.follow_address, announcing
+            return await supervise(specs, folder.path / LOG_FOLDER, *jobs)
         _save(folder, membership.config, overwrite_gossip_keys=True)  # they may have been rotated while this machine was away
 
 
@@ -193,6 +213,12 @@ def _hosts_for(server: EnrolmentClient, advertise: Sequence[str]) -> tuple[str, 
 
 def _save(folder: StateFolder, config: JoinedMachineConfig, *, overwrite_gossip_keys: bool) -> None:
     """Write this machine's certificates and settings to its state folder. `overwrite_gossip_keys` also replaces existing gossip keys."""
+    if config.grant.revoked:
+        file = revocations_file(folder.path / AUTHORITY_FILE)
+        revoked: Cutoffs = config.grant.revoked
+        with suppress(InvalidField):  # a damaged file is replaced
+            revoked = merged(read_revocations(file), revoked)
+        replace_file(file, cutoffs_text(revoked), SHARED)
     sidecar = config.grant.sidecar
     if sidecar is not None:
         replace_file(folder.path / "sidecar.pem", sidecar.certificate, SHARED)

@@ -96,20 +96,16 @@ def remove_node(
     *,
     folder: ClusterDir = CLUSTER_DIR,
 ) -> None:
-    """Remove a machine, so that it cannot renew its certificate. The current certificate stays valid until it expires."""
+    """Remove a machine. The cluster closes its connections within seconds, and refuses its certificates and its join token."""
 
     async def main() -> None:
         state = _cluster_folder(folder)
+        from roost.cli.enrolment.first_machine import remove_machine
 
-        with state.registry() as registry:
-            node = registry.nodes.pop(name, None)
-            if node is None:
-                raise InvalidField("name", f"no machine has joined as {name[:80]!r}; see `roost nodes list`")
-            state.audit("node_removed", node=name, expires=utc_text(node.expires_at))
-            token = registry.tokens.get(node.token_id)
-        print(f"Removed {name}. Its certificate is valid until {utc_text(node.expires_at)}; to stop its requests now: roost drain {name}")
-        if token is not None and token.status(time.time()) == "valid":
-            print(f"It can join again until you run: roost join-token revoke {node.token_id}")
+        token_ids = remove_machine(state, name)
+        print(f"Removed {name}, and revoked its certificates.")
+        for token_id in token_ids:
+            print(f"Revoked its join token {token_id}. For another machine, run: roost join-token create")
 
     run(main)
 

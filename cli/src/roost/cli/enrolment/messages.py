@@ -3,12 +3,14 @@
 1. AUTHORITY_PATH returns the CA certificate over unverified TLS. The request holds no secret, and the client checks the CA's pin.
 2. JOIN_PATH exchanges a join token and a certificate signing request (CSR) for certificates, over TLS verified with that CA.
 3. RENEW_PATH returns new certificates to a joined machine that signs the request with its key, even if its certificate has expired.
+4. REVOCATIONS_PATH returns a digest of the list of revoked certificates. Machines poll it, and get a changed list by renewing.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Final
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -20,7 +22,9 @@ from roost.cli.enrolment.join_token import ID_PATTERN
 AUTHORITY_PATH: Final = "/v1/authority"
 JOIN_PATH: Final = "/v1/join"
 RENEW_PATH: Final = "/v1/renew"
-MAX_BODY_BYTES: Final = 64 * 1024  # of a request or a response
+REVOCATIONS_PATH: Final = "/v1/revocations"
+MAX_BODY_BYTES: Final = 64 * 1024  # of a request
+MAX_RESPONSE_BYTES: Final = 16 << 20  # the revocations of 100,000 machines
 TRUST_DOMAIN: Final = "roost"  # the services' default --trust-domain
 
 TokenId = Annotated[str, Field(pattern=f"^{ID_PATTERN}$")]
@@ -99,6 +103,13 @@ class EnrolmentGrant(JsonRecord):
     coordinator_port: int
     sidecar: SidecarGrant | None = None
     hosts: HostList = ()  # in the certificate; empty from an older cluster, which grants those requested
+    revoked: dict[str, int] = Field(default_factory=dict)  # as in `roost.service.auth.revocations`
+
+
+class RevocationsResponse(JsonRecord):
+    """The digest of the cluster's list of revoked certificates. Only members get the list itself."""
+
+    digest: str
 
 
 class RejectionResponse(JsonRecord):
@@ -106,6 +117,11 @@ class RejectionResponse(JsonRecord):
 
     reason: str
     message: str
+
+
+def digest_of(revoked: Mapping[str, int]) -> str:
+    """Return the digest of a list of revoked certificates."""
+    return hashlib.sha256(json.dumps(revoked, sort_keys=True).encode()).hexdigest()
 
 
 def renewal_statement(pin: str, name: str, hosts: Sequence[str]) -> bytes:

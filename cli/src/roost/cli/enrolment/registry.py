@@ -45,7 +45,8 @@ class StoredJoinToken(BaseModel):
 class JoinedNode(BaseModel):
     """A machine that has joined the cluster. `source` is the IP address of its last request. `expires_at` is its certificate's expiry.
 
-    `server` is the host at which it reaches the first machine, or empty if it is too old to say.
+    `server` is the host at which it reaches the first machine, or empty if it is too old to say. `former_token_ids` are the other
+    tokens with which it has joined.
     """
 
     public_key: str
@@ -54,6 +55,7 @@ class JoinedNode(BaseModel):
     token_id: str
     expires_at: float
     server: str = ""
+    former_token_ids: tuple[str, ...] = ()
 
 
 class NodeRegistry(BaseModel):
@@ -100,7 +102,21 @@ class NodeRegistry(BaseModel):
                 raise AddressNotAllowed(f"{host} is a loopback address; give one that other machines reach with --advertise")
             if host != NO_ADDRESS and (known is None or host not in known.hosts):
                 self._check_host_is_free(host, node.source)
+        if known is not None:
+            used = {known.token_id, *known.former_token_ids} & self.tokens.keys()
+            node = node.model_copy(update={"former_token_ids": tuple(sorted(used - {node.token_id}))})
         self.nodes[name] = node
+
+    def remove(self, name: str, now: float) -> list[str]:
+        """Remove a machine, and revoke the join tokens that it has used. Return the IDs of those that were valid. Raises InvalidField."""
+        node = self.nodes.pop(name, None)
+        if node is None:
+            raise InvalidField("name", f"no machine has joined as {name[:80]!r}; see `roost nodes list`")
+        used = (node.token_id, *node.former_token_ids)
+        valid = [key for key in used if key in self.tokens and self.tokens[key].status(now) == "valid"]
+        for key in valid:
+            self.tokens[key].is_revoked = True
+        return valid
 
     def users_of(self, host: str) -> list[str]:
         """Return the machines that reach the first machine at `host`, or may."""

@@ -25,7 +25,7 @@ from roost.service.process.addresses import family_of
 
 MAX_HEADER_BYTES: Final = 8192
 ACCEPT_RETRY_S: Final = 0.1
-_PATHS: Final = (messages.AUTHORITY_PATH, messages.JOIN_PATH, messages.RENEW_PATH)
+_PATHS: Final = (messages.AUTHORITY_PATH, messages.JOIN_PATH, messages.RENEW_PATH, messages.REVOCATIONS_PATH)
 
 
 @dataclass(frozen=True, slots=True)

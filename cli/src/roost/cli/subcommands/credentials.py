@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, make_authority, sign
+from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, make_authority, revoke, sign
 from roost.cli.options import examples
 from roost.cli.runner import print_secret, print_stderr, run
 from roost.cluster.encodings import appended_line
@@ -37,9 +37,10 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user or s
 
 
 def register(app: typer.Typer) -> None:
-    certs = typer.Typer(no_args_is_help=True, help="Create a cluster CA and sign certificates that carry a role and a name.")
+    certs = typer.Typer(no_args_is_help=True, help="Create a cluster CA and sign and revoke certificates that carry a role and a name.")
     certs.command(name="init", epilog=examples("roost certs init certs --host gpu-1"))(init)
     certs.command(name="add", epilog=examples("roost certs add certs worker worker-1 --host gpu-1"))(add)
+    certs.command(name="revoke", epilog=examples("roost certs revoke certs operator ada"))(revoke_certificates)
     app.add_typer(certs, name="certs")
     app.command(epilog=examples("roost token operator ada --file tokens > ada.token"))(token)
 
@@ -71,6 +72,31 @@ def add(folder: Folder, role: RoleName, name: Name, *, trust_domain: TrustDomain
         print(sign(folder, trust_domain, CertificateSubject(role, name, hosts), days=days))
 
     run(main)
+
+
+def revoke_certificates(folder: Folder, role: RoleName, name: Name) -> None:
+    """Revoke every certificate that a role and name has so far. Services close its connections within seconds."""
+
+    async def main() -> None:
+        holder = CertificateSubject(role, name)
+        is_cluster = (folder / "cluster.json").exists()
+        if is_cluster and role in (Role.WORKER, Role.SIDECAR) and _has_joined(folder, name):
+            raise InvalidField("name", f"{name} has joined the cluster, and would get a new certificate; run `roost nodes remove {name}`")
+        file = revoke(folder, [holder])
+        if not (folder / f"{holder.file}.pem").exists():
+            print_stderr(f"warning: {folder} has no {holder.file}.pem; check that the role and name are spelt as in `roost certs add`")
+        print(f"Revoked the certificates of {role.value} {name}.")
+        if not is_cluster:
+            print(f"Copy {file} to every service that has its own copy of {AUTHORITY}.pem, into the same folder.")
+
+    run(main)
+
+
+def _has_joined(folder: Path, name: str) -> bool:
+    from roost.cli.enrolment.state import StateFolder  # noqa: PLC0415 - needs the extras of `roost init`
+
+    with StateFolder(folder).registry() as registry:
+        return name in registry.nodes
 
 
 def token(

@@ -35,6 +35,7 @@ _FAILURES: Final = (
     ("Failed parsing HTTP/2", "the port does not speak gRPC (it may be a metrics port): use the gRPC port"),
 )
 _DER: Final = b"\x30\x82"  # the start of an ASN.1 sequence longer than 255 bytes
+_REFUSED_HINT: Final = "it may require a client certificate, or one from another CA, or this one may be revoked"
 _CLOSED: Final = ("Socket closed", "Connection reset", "EOF")
 
 
@@ -57,7 +58,7 @@ def explain_connection_error(why: str, *, has_tls: bool) -> str:
     """Prefix gRPC's connection error `why` with its likely cause, if known."""
     meaning = next((meaning for marker, meaning in _FAILURES if marker in why), "")
     if not meaning and any(marker in why for marker in _CLOSED):
-        hint = "it may require a client certificate, or one from another CA" if has_tls else "it may use TLS, which is off here"
+        hint = _REFUSED_HINT if has_tls else "it may use TLS, which is off here"
         meaning = f"the server closed the connection immediately: {hint}"
     return f"{meaning} ({why})" if meaning else why
 

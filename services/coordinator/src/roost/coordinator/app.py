@@ -54,6 +54,7 @@ from roost.scheduler.servicer import SchedulerServicer
 from roost.scheduler.shell import DeciderShell
 from roost.scheduler.sidecars import Sidecars
 from roost.service.auth.callers import is_local_peer
+from roost.service.auth.revocations import revoked_by
 from roost.service.auth.tenants import Tenants
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
@@ -233,7 +234,7 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
     events = WorkerEvents(shell, metrics=metrics, log=log)
     connections = Connections(events, streams, welcome=Welcome(epoch, settings.dead_after_s), stop=stop)
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
-    sidecars = Sidecars()
+    sidecars = _sidecars_of(settings)
     tenants = Tenants(settings.tenants)
     state_dir = None if database is None else settings.state_dir or (database.path and database.path.parent)
     cluster_config = ClusterConfig(database, state_dir, catalogue, tenants, view, leadership, is_one_machine=is_one_machine)
@@ -279,6 +280,11 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         records,
         relay,
     )
+
+
+def _sidecars_of(settings: CoordinatorSettings) -> Sidecars:
+    revoked = revoked_by(settings.tls_authority)
+    return Sidecars() if revoked is None else Sidecars(lambda name: revoked.cutoff(f"sidecar/{name}"))
 
 
 def _first_sidecars(sidecars: Sidecars, count: int) -> scheduler_pb2.Sidecars:

@@ -214,7 +214,8 @@ class _SidecarRuntime:
         self.router = SidecarCommandRouter(self._worker, others, core.events, ids=ids)
         self.add_outcomes = partial(add_remote_outcomes, settings.name, others)
         self._operations = Operations(core.events.shell, self.router, metrics=core.metrics.commands, log=log)
-        self._admin = SidecarAdmin(driver, settings.cluster, Keys(core.keyring, settings.key_file, log), self._left)
+        self._keys = Keys(core.keyring, settings.key_file, log)
+        self._admin = SidecarAdmin(driver, settings.cluster, self._keys, self._left)
         self._bypass = TenantBypass(core.events.shell.decider, lambda: core.events.shell.view)  # reading the view refreshes it
 
     def _admit(self, request: PlacementRequest) -> PlacementRequest:
@@ -264,6 +265,7 @@ class _SidecarRuntime:
     async def run_ticks(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
+            self._keys.reload()
             self._worker.advance(TICK_S)
             self._core.events.advance()
 

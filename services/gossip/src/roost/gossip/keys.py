@@ -16,7 +16,7 @@ from pathlib import Path
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.gossip.wire.keyring import KEY_BYTES, MAX_KEYS, Keyring, key_id
-from roost.service.files import check_private, create_private, state_home
+from roost.service.files import Version, check_private, create_private, state_home, version_of
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import Logger
 
@@ -64,6 +64,20 @@ class Keys:
         self._ring = ring
         self._path = path
         self._log = log
+        self._version: Version | None = None  # the file may have changed since `ring` was read
+
+    def reload(self) -> None:
+        """Take the keys of the key file if it has been replaced, as it is when a machine is removed. An invalid file changes nothing."""
+        if self._ring is None or self._path is None or (version := version_of(self._path)) in (None, self._version):
+            return
+        self._version = version
+        try:
+            keys = read_key_file(self._path)
+            if keys != self._ring.keys:
+                self._ring.set_keys(keys)
+                self._log.info("keys_reloaded", key_ids=self.names())
+        except (CannotStart, ValueError) as error:
+            self._log.warning("keys_not_reloaded", why=str(error))
 
     def names(self) -> list[str]:
         """Return the IDs of the installed keys. The first one encrypts."""

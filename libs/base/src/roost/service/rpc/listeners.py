@@ -9,6 +9,7 @@ from typing import Final, Literal, Protocol
 
 import grpc
 
+from roost.service.auth.revocations import revoked_by
 from roost.service.process.addresses import join
 from roost.service.process.startup import PortTaken
 from roost.service.rpc.channels import (
@@ -20,6 +21,7 @@ from roost.service.rpc.channels import (
     keepalive_options,
 )
 from roost.service.rpc.interceptors import WrappingInterceptor
+from roost.service.rpc.revoked_calls import RevokedCallInterceptor
 from roost.service.rpc.server_tls import server_credentials
 from roost.service.tls import TlsFiles
 
@@ -77,7 +79,9 @@ class GrpcListener:
             "grpc.so_reuseport": int(shares_port),
             "grpc.keepalive_time_ms": round(1000 * (APPLICATION_KEEPALIVE_S if is_for_applications else KEEPALIVE_S)),
         }
-        self.registry = grpc.aio.server(interceptors=interceptors, options=tuple((dict(SERVER_OPTIONS) | overrides).items()))
+        options = tuple((dict(SERVER_OPTIONS) | overrides).items())
+        self._revoked_calls = RevokedCallInterceptor()
+        self.registry = grpc.aio.server(interceptors=(self._revoked_calls, *interceptors), options=options)
         self._draining: asyncio.Task[None] | None = None
 
     async def listen(self, host: str, port: int, tls: TlsFiles | None) -> int:
@@ -86,6 +90,7 @@ class GrpcListener:
             if tls is None:
                 bound_port = self.registry.add_insecure_port(address)
             else:
+                self._revoked_calls.revoked = revoked_by(tls.authority)
                 bound_port = self.registry.add_secure_port(address, server_credentials(tls))
         except RuntimeError as error:  # taken since it was checked
             raise PortTaken(address, "another process listens there; stop it, or choose another port with --port") from error

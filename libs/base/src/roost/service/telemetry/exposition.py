@@ -31,6 +31,7 @@ from roost.service.auth.callers import Caller
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.host_header import is_public_name
 from roost.service.auth.http_guard import CERTIFICATE, HttpGuard
+from roost.service.auth.revocations import RevokedCertificates, peer_certificate, revoked_by
 from roost.service.auth.roles import Role
 from roost.service.auth.token_file import TokenFile
 from roost.service.process.addresses import check_free, family_of, join
@@ -115,6 +116,7 @@ def serve_metrics(
     guard = HttpGuard(at.access)
     token = None if at.token_file is None else TokenFile(at.token_file)
     context = None if at.tls is None else server_context(at.tls, alpn_protocol="http/1.1", requires_certificate=False)
+    revoked = None if at.tls is None else revoked_by(at.tls.authority)
 
     def application(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         path = environ["PATH_INFO"]
@@ -154,7 +156,7 @@ def serve_metrics(
             if not isinstance(sys.exc_info()[1], OSError):
                 super().handle_error(cast("socket.socket", request), client_address)
 
-    server = MetricsServer(_bind(at, application, Server))
+    server = MetricsServer(_bind(at, _until_revoked(revoked, application), Server))
     try:
         yield server
     finally:
@@ -180,6 +182,33 @@ def _wrap_tls(context: ssl.SSLContext, connection: socket.socket) -> ssl.SSLSock
     """Run the TLS handshake. Raises OSError if the client does not use TLS or its certificate is untrusted."""
     connection.settimeout(SCRAPE_TIMEOUT_S)
     return context.wrap_socket(connection, server_side=True)
+
+
+def _until_revoked(revoked: RevokedCertificates | None, application: WSGIApplication) -> WSGIApplication:
+    """Reject a revoked certificate, and end a response, such as the console's events, once its certificate is revoked."""
+    if revoked is None:
+        return application
+
+    def checked(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        certificate = peer_certificate(environ.get(CERTIFICATE))
+        if certificate is None:
+            return application(environ, start_response)
+        if revoked.refuses(certificate):
+            return _forbidden(environ, start_response)
+        return _until(partial(revoked.refuses, certificate), application(environ, start_response))
+
+    return checked
+
+
+def _until(is_over: Callable[[], bool], response: Iterable[bytes]) -> Iterator[bytes]:
+    try:
+        for part in response:
+            if is_over():
+                return
+            yield part
+    finally:
+        if hasattr(response, "close"):  # as WSGI requires
+            response.close()
 
 
 def _forbidden(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:

@@ -20,6 +20,7 @@ from roost.client.transport.channels import CannotConnect, ChannelCache, NotAske
 from roost.client.transport.targets import Target
 from roost.cluster.reach import DIAL_OUT, RELAY
 from roost.service.auth.callers import caller_from_certificate
+from roost.service.auth.revocations import revoked_by
 from roost.service.auth.roles import Role
 from roost.service.errors import from_rpc_error
 from roost.service.rpc.channels import CONNECT_TIMEOUT_S
@@ -148,6 +149,7 @@ class DialledWorkers:
         connection = ClientConnection("worker", "https", on_retired=lambda _: None, on_lost=lambda _: None)
         try:
             await connection.open_over(connected, client_context(self._tls, checks_host=False))
+            connection.drop_when_revoked(revoked_by(self._tls.authority))
             await connection.ready
             identity = caller_from_certificate(connection.names, self.trust_domain)
             if identity is None or identity.role is not Role.WORKER or not connection.is_usable:

@@ -17,6 +17,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResp
 
 from roost.gateway.corking import CorkedTransport
 from roost.service.auth.callers import certificate_names
+from roost.service.auth.revocations import RevokedCertificates, drop_when_revoked, revoked_by
 from roost.service.process.addresses import check_free, family_of, join, stop_listening
 from roost.service.process.startup import PortTaken
 from roost.service.rpc.server_tls import server_context
@@ -59,6 +60,7 @@ class _Http11(HttpToolsProtocol):
     _head_bytes = 0  # received so far of an incomplete request head
     _is_in_head = False
     _certificate_names: tuple[bytes, ...] | None = None
+    _revoked: RevokedCertificates | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # matches uvicorn
         super().connection_made(transport)
@@ -66,6 +68,7 @@ class _Http11(HttpToolsProtocol):
         self._disconnect_callbacks: set[Callable[[], object]] = set()
         if certificate := transport.get_extra_info("peercert"):
             self._certificate_names = certificate_names(certificate)
+            drop_when_revoked(transport, self._revoked, transport.abort)
         self._restart_idle_timer_if_draining()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -246,9 +249,13 @@ async def http_server(
 def _config(application: ASGIApp, tls: TlsFiles | None) -> uvicorn.Config:
     # Probes and token users have no client certificate, so it is optional here. `HttpGate` authenticates.
     context = None if tls is None else server_context(tls, alpn_protocol="http/1.1", requires_certificate=False)
+
+    class Http11(_Http11):
+        _revoked = None if tls is None else revoked_by(tls.authority)
+
     return uvicorn.Config(
         application,
-        http=_Http11,
+        http=Http11,
         interface="asgi3",
         loop="none",
         lifespan="off",

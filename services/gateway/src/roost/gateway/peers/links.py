@@ -16,10 +16,12 @@ from typing import Final
 
 import grpc
 
+from roost.client.transport.channels import CannotConnect, connect
 from roost.client.transport.worker_channels import ProbeResult, WorkerChannels
 from roost.service.peer_network import address_for_client, is_on_peer_network
 from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
+from roost.service.rpc.channels import CONNECT_TIMEOUT_S, open_channel
+from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.service.rpc.outbox import StreamOutbox
 from roost.service.rpc.streams import PeerGone, Write
 from roost.service.telemetry.logs import get_logger
@@ -189,7 +191,7 @@ class HubLinks:
             link = HubLink(self._numbers)
             try:
                 await self._serve(address, link, answer)
-            except* PeerGone, TimeoutError, CannotStart:
+            except* PeerGone, TimeoutError, CannotStart, CannotConnect:
                 retry_s = RETRY_S
             except* Exception as errors:  # noqa: BLE001 - a bug must cost only this stream
                 retry_s = _report_failure(address, errors.exceptions[0], was_refused=retry_s == REFUSED_RETRY_S)
@@ -211,7 +213,7 @@ class HubLinks:
 
         link.outbox.put(LinkRequest(hello=self._name, can_probe=self._workers is not None))
         self._to_report.add(link)
-        async with open_channel(address, tls=self._tls, has_retries=False) as channel, asyncio.TaskGroup() as tasks:
+        async with self._channel(address) as channel, asyncio.TaskGroup() as tasks:
             call = GatewayHubStub(channel).Link()
             tasks.create_task(link.send_all(call.write))
             while True:
@@ -229,6 +231,20 @@ class HubLinks:
                     self._workers.probe(message.probe.worker_id, address_for_client(message.probe))
                 else:
                     link.resolve(message.call, message)
+
+    @contextlib.asynccontextmanager
+    async def _channel(self, address: str) -> AsyncIterator[grpc.aio.Channel]:
+        """Open a channel to a hub. Hubs see stored responses, and only the native channel refuses a revoked certificate."""
+        if self._tls is None:
+            async with open_channel(address, has_retries=False) as channel:
+                yield channel
+            return
+        channel = open_native_channel(address, tls=self._tls)
+        try:
+            await connect(channel, CONNECT_TIMEOUT_S)
+            yield channel
+        finally:
+            await channel.close()
 
     def _report_probe(self, result: ProbeResult) -> None:
         probed = WorkerProbe(worker_id=result.worker_id, address=result.address, reach=result.reach, problem=result.problem)

@@ -13,6 +13,7 @@ from typing import Final, TypeVar, cast
 import grpc
 
 from roost.service.auth.bearer_token import BearerToken
+from roost.service.auth.revocations import revoked_by
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import CONNECT_TIMEOUT_S
 from roost.service.rpc.h2.client.call import NativeBidiStream, NativeResponseStream
@@ -49,6 +50,7 @@ class NativeChannel:
         self._tls = tls
         if tls is not None:
             client_context(tls)  # fail early on unusable files
+        self._revoked = None if tls is None else revoked_by(tls.authority)
         self._token = None if tls is None or tls.token is None else BearerToken(tls.token)
         self.connection: ClientConnection | None = None
         self._connections: set[ClientConnection] = set()
@@ -178,6 +180,7 @@ class NativeChannel:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connection.open(self._host, self._port, context)
                 self._connections.add(connection)
+                connection.drop_when_revoked(self._revoked)
                 await connection.ready
             self.connection = connection
         except OSError, UnicodeError:  # OSError includes timeouts and TLS errors; UnicodeError is an invalid host name

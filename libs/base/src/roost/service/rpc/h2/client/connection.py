@@ -17,6 +17,7 @@ import grpc
 import ngh2
 
 from roost.service.auth.callers import certificate_names
+from roost.service.auth.revocations import RevokedCertificates, drop_when_revoked
 from roost.service.rpc.channels import KEEPALIVE_TIMEOUT_S, MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
 from roost.service.rpc.h2.client.call import ClientCallTransport, NativeResponseStream
 from roost.service.rpc.h2.headers import Header
@@ -98,6 +99,15 @@ class ClientConnection(ClientCallTransport):
                 self._keepalive.stop()
             raise
 
+    def drop_when_revoked(self, revoked: RevokedCertificates | None) -> None:
+        """Fail the open connection and its calls if the server's certificate is revoked, now or later."""
+        drop_when_revoked(self._transport, revoked, self._drop)
+
+    def _drop(self) -> None:
+        self._is_lost = True
+        self.is_usable = False
+        self._transport.abort()
+
     # --- asyncio.Protocol -------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -118,8 +128,7 @@ class ClientConnection(ClientCallTransport):
         try:
             self._h2.receive_data(data)
         except ngh2.NGH2Error:
-            self._is_lost = True
-            self._transport.abort()
+            self._drop()
             return
         self._is_flush_due = True  # flush once, after all events
         for event in self._h2.events():

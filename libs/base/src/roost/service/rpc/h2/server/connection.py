@@ -19,6 +19,7 @@ import ngh2
 from ngh2 import DataReceived, RequestReceived, StreamClosed
 
 from roost.service.auth.callers import certificate_names
+from roost.service.auth.revocations import RevokedCertificates, drop_when_revoked
 from roost.service.rpc.channels import MAX_HEADERS_BYTES, SERVER_KEEPALIVE_TIMEOUT_S
 from roost.service.rpc.h2.batching import Batching
 from roost.service.rpc.h2.headers import OK_TRAILERS, RESPONSE_HEADERS, Header, Metadata, http_rejection, metadata_to_wire, status_to_wire
@@ -63,6 +64,7 @@ class ConnectionOwner(Protocol):
     is_port_closed: bool
     is_stopping: bool
     is_for_applications: bool
+    revoked: RevokedCertificates | None
 
     def connection_closed(self, connection: NativeConnection) -> None:
         """Forget a closed connection."""
@@ -112,6 +114,7 @@ class NativeConnection(ServerCallTransport):
             self.drop()
         elif self._listener.is_port_closed:
             self.drain()
+        drop_when_revoked(transport, self._listener.revoked, self.drop)
 
     def data_received(self, data: bytes) -> None:
         if self._is_lost:

@@ -12,6 +12,7 @@ from typing import Final, cast
 
 import grpc
 
+from roost.service.auth.revocations import RevokedCertificates, revoked_by
 from roost.service.process.addresses import join, stop_listening
 from roost.service.process.startup import PortTaken
 from roost.service.rpc.buffer_budget import BUDGET_BYTES
@@ -48,6 +49,7 @@ class NativeListener:
         self._on_dial_in = on_dial_in
         self._sorter: ConnectionSorter | None = None
         self._context: ssl.SSLContext | None = None
+        self.revoked: RevokedCertificates | None = None
         self.methods = Methods(interceptors)
         self.max_message_bytes = max_message_bytes
         self.limiter = ReceiveLimiter(buffer_bytes=max(BUDGET_BYTES, 2 * max_message_bytes))
@@ -67,6 +69,7 @@ class NativeListener:
     async def listen(self, host: str, port: int, tls: TlsFiles | None) -> int:
         """Start listening and return the port; 0 picks a free port. Raises PortTaken, CannotStart."""
         context = self._context = None if tls is None else server_context(tls)
+        self.revoked = None if tls is None else revoked_by(tls.authority)
         loop = asyncio.get_running_loop()
         protocol: Callable[[], asyncio.Protocol] = self._connection
         if self._on_dial_in is not None or (tls is None and self.is_for_applications):
