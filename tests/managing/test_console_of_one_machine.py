@@ -26,6 +26,7 @@ def served(tmp_path_factory):
     with stub_hub() as hub, serving(folder, models, **hub.environment(folder)) as served:
         hub.publish("org/Tiny-GGUF", "tiny-Q8_0.gguf", (models / "chat-0.gguf").read_bytes())
         served.console = served.server.printed(r"http://\S+/console/")[0]
+        served.token = (folder / "state/gateway/console.token").read_text().strip()
         yield served
 
 
@@ -53,6 +54,19 @@ async def test_the_console_opens_on_the_loaded_models_and_no_page_speaks_of_a_cl
         await page.get_by_role("link", name="Overview").click()
         await page.get_by_role("button", name="Unload chat-7").click()
         await page.locator("#overview-memory").get_by_text("chat-7").wait_for(state="detached")
+
+
+async def test_a_sign_in_link_signs_the_browser_in_and_leaves_the_address_bar(served):
+    as_through_a_proxy = {"extra_http_headers": {"via": "1.1 relay"}}  # so that the owner is not recognised
+    async with open_page(served.console, as_through_a_proxy, is_refused=True) as page:
+        await page.get_by_role("status").get_by_text("live").wait_for()
+        assert not await page.locator("#pages a:visible").count()
+        await page.goto(f"{served.console}#token={served.token}")
+        await page.get_by_role("link", name="All 9 models").wait_for()
+        assert page.url == served.console
+        await page.get_by_role("button", name="Sign out").click()
+        await page.locator("#sign-out").wait_for(state="hidden")
+        assert await page.evaluate("localStorage.length") == 0
 
 
 async def test_the_playground_offers_chat_models_and_samples_as_the_model_does(served):

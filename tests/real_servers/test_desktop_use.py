@@ -282,7 +282,7 @@ def test_a_hub_name_brings_other_programs_models_along_only_on_loopback(tmp_path
     with stub_hub() as hub:
         hub.publish("org/first-GGUF", "first-Q8_0.gguf", private.read_bytes())
         variables = hub.environment(tmp_path) | {"LLAMA_CACHE": str(private.parent), "HOME": str(tmp_path)}
-        with serving(tmp_path, "hf:org/first-GGUF:Q8_0", f"--host={host}", **variables) as served:
+        with serving(tmp_path, "hf:org/first-GGUF:Q8_0", f"--host={host}", "--no-require-keys", **variables) as served:
             assert served.models() == {"org/first-GGUF:Q8_0", *["private"] * has_stores}
 
 

@@ -109,7 +109,8 @@ async def test_only_operators_and_monitors_see_other_tenants(cluster):
             assert "roost_build_info" in {sample.name for sample in samples}
         with cluster.get(name, "/console/events", "rita") as events:
             assert b"shop" not in events.readline()
-    assert not tenants(cluster.samples("coordinator"))
+    with cluster.get("coordinator", "/metrics") as anonymous:
+        assert anonymous.status == 401
 
 
 def test_an_open_console_ends_when_its_token_is_revoked(cluster):

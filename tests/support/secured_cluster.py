@@ -55,7 +55,7 @@ class Cluster:
     def __init__(self, folder, cleanup):
         self.folder, self.cleanup = folder, cleanup
         self.ports, self.metrics_ports, self.processes = {}, {}, {}
-        self.tokens = {name: new_token() for name in USERS}
+        self.tokens = {name: new_token() for name in (*USERS, "scraper")}
         make_certificates(folder)
         for role in ("coordinator", "worker", "gateway", "client"):
             identity_certificate(folder, role, f"spiffe://roost/{role}/{role}")
@@ -83,7 +83,7 @@ class Cluster:
     def start(self, service, *flags, name="", environment=None):
         name = name or service
         self.ports[name], self.metrics_ports[name] = free_port(), free_port()
-        ports = (f"--port={self.ports[name]}", f"--metrics-port={self.metrics_ports[name]}")
+        ports = (f"--port={self.ports[name]}", f"--metrics-port={self.metrics_ports[name]}", "--metrics-token-file=scraper.token")
         with (self.folder / f"{name}.log").open("wb") as log:
             environment = {**clean_environment(), **(environment or {})}
             process = start(f"roost.{service}", *ports, *flags, log=log, environment=environment, folder=self.folder)
@@ -127,7 +127,7 @@ class Cluster:
             return [sample for family in text_string_to_metric_families(response.read().decode()) for sample in family.samples]
 
     def broken_files(self, name):
-        samples = self.samples(name, "ada" if name == "gateway" else "")
+        samples = self.samples(name, "scraper")
         return {sample.labels["file"] for sample in samples if sample.name == "roost_config_file_broken" and sample.value}
 
     def accepts(self, name, user):

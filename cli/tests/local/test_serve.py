@@ -73,6 +73,7 @@ def test_other_commands_work_against_it_and_a_restart_keeps_the_api_up(models, t
             served.roost(*command.split())
         assert served.process.children() == []
         assert served.complete("tiny").is_success
+        assert_another_user_is_refused(served)
 
 
 AS_ANOTHER_USER = """
@@ -87,12 +88,16 @@ except grpc.RpcError as error:
 
 
 def assert_only_its_owner_manages(served, folder):
-    """Check a cluster that requires keys. Only root can play another user."""
+    """Check a cluster that requires keys."""
     [console] = re.findall(r"(http://\S+)/console/", (folder / "output").read_text())
     token = {"Authorization": f"Bearer {(folder / 'state/metrics.token').read_text().strip()}"}
     calls = (("metrics", {}), ("console/admin/keys", {}), ("metrics", token))
     assert [served.http.get(f"{console}/{path}", headers=headers).status_code for path, headers in calls] == [401, 401, 200]
-    if os.geteuid() == 0:
+    assert_another_user_is_refused(served)
+
+
+def assert_another_user_is_refused(served):
+    if os.geteuid() == 0:  # only root can play another user
         command = [sys.executable, "-c", AS_ANOTHER_USER, served.coordinator]
         assert subprocess.check_output(command, text=True, timeout=HANG_TIMEOUT_S, env=clean_environment()).strip() == "PERMISSION_DENIED"
 
@@ -147,7 +152,14 @@ def test_only_the_http_api_listens_on_the_given_host(models, tmp_path):
     with serving(tmp_path, models, "--host=0.0.0.0", ROOST_WORKER_HOST="0.0.0.0", ROOST_COORDINATOR_HOST="0.0.0.0") as served:
         listening = [each.laddr for each in served.process.net_connections() if each.status == psutil.CONN_LISTEN]
         assert [each.port for each in listening if each.ip != "127.0.0.1"] == [served.http.base_url.port]
-        served.server.printed("--require-keys")
+        served.server.printed("roost api-keys create")
+        assert served.complete("tiny").status_code == 401
+
+
+@pytest.mark.slow
+def test_an_exposed_api_needs_no_key_if_the_user_declines(models, tmp_path):
+    with serving(tmp_path, models, "--host=0.0.0.0", "--no-require-keys") as served:
+        assert served.complete("tiny").is_success
 
 
 @pytest.mark.slow

@@ -117,7 +117,7 @@ async def test_workers_are_called_by_the_advertised_name_and_the_first_request_i
     base = free_ports(20)
     done = await roost(
         *("up", "--workers", "1", "--duration", "0.1", *ports(base), "--simulated", "--host", "0.0.0.0", "--advertise", "localhost"),
-        *("--model", "opt-1.3b", "--json"),
+        *("--no-require-keys", "--model", "opt-1.3b", "--json"),
     )
     assert done.code == 0, done.err
     view = json.loads(done.out)

@@ -212,8 +212,9 @@ class SidecarTask:
 
 @contextlib.asynccontextmanager
 async def running(node_id: str, *others: Member, **settings: object) -> AsyncIterator[Member]:
-    """A sidecar that joins `others`."""
+    """A sidecar that joins `others`. Without `key_file`, it has no key."""
     defaults = {"port": 0, "grpc_port": 0, "metrics_port": 0, "profile": "serving", "seeds": ",".join(other.seed for other in others)}
+    defaults["insecure"] = "key_file" not in settings
     runner = SidecarTask(GossipSettings(node_id=node_id, **{**defaults, **settings}))  # type: ignore[arg-type]
     try:
         made = await runner.start()

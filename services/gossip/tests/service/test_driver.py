@@ -64,7 +64,7 @@ async def test_two_nodes_join_over_a_stream_and_leave_gracefully() -> None:
 
 
 async def test_nothing_is_read_from_outside_the_trusted_network() -> None:
-    without_this_machine = TrustedNetwork(IPv4Network("198.51.100.0/24"), frozenset({"127.0.0.1"}), admits_host=False)
+    without_this_machine = TrustedNetwork(IPv4Network("198.51.100.0/24"), frozenset({"127.0.0.1"}))
     async with driven("one", network=without_this_machine) as one, asyncio.timeout(HANG_TIMEOUT_S):
         with socket.socket(type=socket.SOCK_DGRAM) as sender:
             sender.sendto(b"not a packet", one.node.config.address)

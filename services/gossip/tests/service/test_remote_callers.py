@@ -38,7 +38,7 @@ async def test_a_remote_anonymous_caller_cannot_take_over_a_sidecars_keys_or_wor
     with network(1) as wires:
         made = Cluster(tmp_path, wires.place)
         try:
-            await made.start("worker-1", extra=("--no-insecure", "--key-file", str(path)))
+            await made.start("worker-1", extra=("--no-insecure", "--no-owner-only", "--key-file", str(path)))
             async with aio.insecure_channel(made.grpc["worker-1"]) as channel:
                 gossip = gossip_pb2_grpc.GossipStub(channel)
                 taken = await rejections(
@@ -78,7 +78,7 @@ async def test_a_key_is_not_sent_in_plaintext_even_if_all_callers_are_trusted(tm
 async def test_a_remote_anonymous_caller_cannot_report_to_or_operate_a_coordinator(tmp_path: Path) -> None:
     with network(1) as wires:
         made = Cluster(tmp_path, wires.place)
-        options = ("--host", "0.0.0.0", "--port", "0", "--metrics-port", "0")
+        options = ("--host", "0.0.0.0", "--no-owner-only", "--port", "0", "--metrics-port", "0")
         coordinator = made.spawn("coordinator", wires.place("worker-1"), "roost.coordinator", options)
         try:
             port = (await coordinator.logged("coordinator_started"))["port"]

@@ -50,6 +50,15 @@ async def test_sidecars_with_the_same_key_form_a_cluster(tmp_path: Path) -> None
             await one.await_live("worker-2")
 
 
+async def test_by_default_only_the_sidecars_of_one_account_form_a_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running("worker-1", insecure=False) as one, running("worker-2", one, insecure=False):
+        await one.await_members(worker_2="alive")
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+        async with running("theirs", one, insecure=False):
+            await until(lambda: one.count("rejected_wrong_key") > 0)
+            assert "theirs" not in await one.members()
+
+
 async def test_another_key_is_dropped_and_counted(tmp_path: Path) -> None:
     mine, theirs = (key_file(tmp_path, secrets.token_bytes(32), name=name) for name in ("mine", "theirs"))
     async with running("worker-1", key_file=mine) as one, running("worker-2", one, key_file=theirs) as two:

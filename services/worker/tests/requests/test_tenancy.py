@@ -16,14 +16,14 @@ from roost.worker.requests.tenancy import TenantResolver
 from roost.worker.rpc.codec import forward_request_from_wire, generation_request_from_wire
 
 GATEWAY, SHOP = Caller(Role.GATEWAY, "gateway"), Caller(Role.CLIENT, "sam", tenant="shop")
-LOCAL, REMOTE = "ipv4:127.0.0.1:5000", "ipv4:192.0.2.1:5000"
+STRANGER = Caller(Role.CLIENT)  # another account, without a credential
 
 
-def decoded(identity, resolver=None, peer=REMOTE, **fields):
+def decoded(identity, resolver=None, **fields):
     def call():
         caller.set(identity)
         wire = worker_pb2.GenerateRequest(model="m", prompt="x", **fields)
-        share = (resolver or TenantResolver(None, is_insecure=False)).resolve(wire, lambda: peer)
+        share = (resolver or TenantResolver(None)).resolve(wire)
         assert forward_request_from_wire(worker_pb2.ForwardRequest(envelope=wire), share).tenant == (share and share.tenant)
         return generation_request_from_wire(wire, None, share)
 
@@ -33,7 +33,7 @@ def decoded(identity, resolver=None, peer=REMOTE, **fields):
 @pytest.fixture
 def with_file(tmp_path):
     (tmp_path / "tenants").write_text("[shop]\nweight = 2\npriority = 3\n[others]\nweight = 0.5\n")
-    return TenantResolver(Tenants(tmp_path / "tenants"), is_insecure=False)
+    return TenantResolver(Tenants(tmp_path / "tenants"))
 
 
 @pytest.mark.parametrize("identity", [None, GATEWAY, Caller(Role.CLIENT, "nora")])
@@ -51,7 +51,7 @@ def test_a_gateway_or_operator_states_the_tenant_its_weight_and_the_requested_pr
 @pytest.mark.parametrize("role", [Role.CLIENT, Role.SIDECAR, Role.COORDINATOR])
 @pytest.mark.parametrize("tenant", ["", "shop", "research"])
 def test_other_callers_get_their_tokens_tenant_whatever_they_state(role, tenant):
-    request = decoded(SHOP._replace(role=role), peer=LOCAL, tenant=tenant, tenant_weight=100.0, asked_priority=9)
+    request = decoded(SHOP._replace(role=role), tenant=tenant, tenant_weight=100.0, asked_priority=9)
     assert (request.tenant, request.requested_priority) == (Tenant("shop", 1.0), 0)
 
 
@@ -64,18 +64,14 @@ def test_the_workers_file_gives_direct_callers_their_weight_and_priority_cap(wit
 
 @pytest.mark.parametrize(("stated", "direct"), [(0.25, 0.25), (4.0, 1.0)])
 def test_bypassing_the_gateway_does_not_raise_a_weight(stated, direct):
-    resolver = TenantResolver(None, is_insecure=False)
+    resolver = TenantResolver(None)
     decoded(GATEWAY, resolver, tenant="shop", tenant_weight=stated)
     assert decoded(SHOP, resolver).tenant == Tenant("shop", direct)
 
 
-@pytest.mark.parametrize(("peer", "is_insecure", "expected"), [(LOCAL, False, Tenant("shop")), (REMOTE, True, Tenant("shop"))])
-def test_without_authentication_local_callers_or_with_insecure_all_callers_state_tenants(peer, is_insecure, expected):
-    assert decoded(None, TenantResolver(None, is_insecure=is_insecure), peer, tenant="shop").tenant == expected
-
-
-def test_without_authentication_a_remote_caller_states_no_tenant():
-    assert decoded(None, tenant="shop", tenant_weight=9.0).tenant is None
+@pytest.mark.parametrize(("identity", "expected"), [(None, Tenant("shop")), (Caller(Role.OPERATOR), Tenant("shop")), (STRANGER, None)])
+def test_without_authentication_only_the_owner_or_with_insecure_anyone_states_tenants(identity, expected):
+    assert decoded(identity, tenant="shop").tenant == expected
 
 
 @pytest.mark.parametrize(
@@ -88,16 +84,16 @@ def test_a_stated_value_out_of_range_is_rejected_by_name(field, value):
     assert raised.value.field == field
 
 
-def owner(identity, peer=REMOTE, **fields):
+def owner(identity, **fields):
     def call():
         caller.set(identity)
-        return TenantResolver(None, is_insecure=False).owner(worker_pb2.GenerateRequest(**fields), lambda: peer)
+        return TenantResolver(None).owner(worker_pb2.GenerateRequest(**fields))
 
     return contextvars.copy_context().run(call)
 
 
 CALLERS = [
-    None,
+    STRANGER,
     SHOP,
     Caller(Role.CLIENT, "shop", credential="a token's hash"),
     Caller(Role.CLIENT, "shop", credential="another token's hash"),
@@ -117,7 +113,7 @@ def test_each_credential_has_its_own_caches_and_the_same_through_a_gateway():
 
 
 @pytest.mark.parametrize("field", ["owner", "tenant"])
-@pytest.mark.parametrize("identity", [None, Caller(Role.CLIENT, "eve"), Caller(Role.CLIENT, "eve", tenant="other")])
+@pytest.mark.parametrize("identity", [STRANGER, Caller(Role.CLIENT, "eve"), Caller(Role.CLIENT, "eve", tenant="other")])
 def test_what_an_untrusted_caller_states_divides_its_caches_and_reaches_no_others(identity, field):
     others = {owner(each) for each in CALLERS[1:]}
     reached = {owner(identity, **{field: each}) for each in others}

@@ -40,7 +40,7 @@ def register(app: typer.Typer) -> None:
             "roost serve hf:Qwen/Qwen3-8B-GGUF:Q4_K_M",
             "roost serve Qwen3-8B-Q4_K_M.gguf",
             "roost serve ~/.ollama/models ~/.lmstudio/models --memory 12GB",
-            "roost serve models.toml --host 0.0.0.0 --require-keys",
+            "roost serve models.toml --host 0.0.0.0",
             "roost serve --adopt http://127.0.0.1:11434",
             "roost serve --print-unit > ~/.config/systemd/user/roost.service",
         ),

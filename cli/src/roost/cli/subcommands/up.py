@@ -175,9 +175,7 @@ def up(
             "--max-tokens", metavar="N", help="Maximum tokens to generate; 0: the model's default.", rich_help_panel=FIRST_REQUEST_PANEL
         ),
     ] = MAX_TOKENS,
-    host: Annotated[
-        str, host_option("Bind address of all processes. 0.0.0.0 admits other machines, without authentication.")
-    ] = "127.0.0.1",
+    host: Annotated[str, host_option("Bind address of all processes. 0.0.0.0 admits other machines, which then need a key.")] = "127.0.0.1",
     advertise: Annotated[
         str,
         typer.Option(

@@ -188,7 +188,7 @@ async def _worker(
             conversations=conversations,
             request_memory_bytes=settings.request_memory,
             spans=spans,
-            tenants=TenantResolver(None if settings.tenants is None else Tenants(settings.tenants), is_insecure=settings.insecure),
+            tenants=TenantResolver(None if settings.tenants is None else Tenants(settings.tenants)),
             registry=service_metrics.registry,
         )
         listening = _build_server(settings, servicer, service_metrics)

@@ -7,14 +7,13 @@ and priority limit from the worker's tenants file. Their request fields are igno
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 from roost.cluster.conversations import UNVERIFIED
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_priority, check_worker_name
 from roost.placement.queueing.fairness import Tenant
-from roost.service.auth.callers import Caller, caller, is_local_peer
+from roost.service.auth.callers import Caller, caller
 from roost.service.auth.ownership import owner_of, verified_owner
 from roost.service.auth.tenants import MAX_TENANTS, MAX_WEIGHT, MAY_ACT_FOR_TENANTS, MIN_WEIGHT, Tenants
 from roost.service.codec.decisions import stated_owner
@@ -45,43 +44,38 @@ def scoped_caller(stated: str) -> str:
     return f"{identity}: {stated}" if stated else str(identity)
 
 
+def _may_act_for_tenants(identity: Caller | None) -> bool:
+    return identity is None or identity.role in MAY_ACT_FOR_TENANTS  # only a worker with --insecure identifies nobody
+
+
 class TenantResolver:
-    """Determines the tenant of each request. `tenants` is the worker's tenant configuration, if any.
+    """Determines the tenant of each request. `tenants` is the worker's tenant configuration, if any."""
 
-    Without authentication, only local callers may name a tenant in a request. With `is_insecure`, any caller may.
-    """
-
-    def __init__(self, tenants: Tenants | None, *, is_insecure: bool) -> None:
+    def __init__(self, tenants: Tenants | None) -> None:
         self._tenants = tenants
-        self._is_insecure = is_insecure
         self._low_weights: dict[str, float] = {}  # stated weights below 1, so that bypassing the gateway does not raise them
         self._has_warned = False
 
-    def resolve(self, wire: worker_pb2.GenerateRequest, peer: Callable[[], str]) -> TenantShare | None:
-        """Return the request's tenant and priority, or None if it has no tenant. `peer` gives the caller's address. Raises InvalidField."""
+    def resolve(self, wire: worker_pb2.GenerateRequest) -> TenantShare | None:
+        """Return the request's tenant and priority, or None if it has no tenant. Raises InvalidField."""
         identity = caller.get()
         name = "" if identity is None else identity.tenant
         if wire.tenant or wire.tenant_weight:
-            if self._may_act_for_tenants(identity, peer):
+            if _may_act_for_tenants(identity):
                 return self._stated(wire, name)
             if not self._has_warned and wire.tenant != name:
                 self._has_warned = True
-                get_logger().warning("tenant_ignored", caller=str(identity or peer()), why=_IGNORED)
+                get_logger().warning("tenant_ignored", caller=str(identity), why=_IGNORED)
         return self._configured(wire, name) if name or self._tenants is not None else None
 
-    def owner(self, wire: worker_pb2.GenerateRequest, peer: Callable[[], str]) -> str:
+    def owner(self, wire: worker_pb2.GenerateRequest) -> str:
         """Return whose prompt caches the request uses. Raises InvalidField."""
         identity = caller.get()
         owner = verified_owner(stated_owner(wire)) or ""
         # A gateway that the worker cannot tell from a stranger still keeps its callers apart, but reaches no trusted gateway's caches.
-        if owner and not owner_of(identity) and not self._may_act_for_tenants(identity, peer):
+        if owner and not owner_of(identity) and not _may_act_for_tenants(identity):
             return UNVERIFIED + owner
         return owner
-
-    def _may_act_for_tenants(self, identity: Caller | None, peer: Callable[[], str]) -> bool:
-        if identity is None:
-            return self._is_insecure or is_local_peer(peer())
-        return identity.role in MAY_ACT_FOR_TENANTS
 
     def _stated(self, wire: worker_pb2.GenerateRequest, own_name: str) -> TenantShare:
         """Return the tenant, fair-share weight and priority that a trusted caller, such as a gateway, set in the request.

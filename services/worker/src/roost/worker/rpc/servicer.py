@@ -71,8 +71,8 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         context: grpc.aio.ServicerContext[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse],
     ) -> None:
         with self._runtime.count_rejections(request.model, request.decision_id):
-            share = self._tenants.resolve(request, context.peer)
-            generation = generation_request_from_wire(request, None, share, self._tenants.owner(request, context.peer))
+            share = self._tenants.resolve(request)
+            generation = generation_request_from_wire(request, None, share, self._tenants.owner(request))
             held = self._request_memory.holding(*memory_of(generation))
         parent = request.traceparent
         del request  # free the duplicate of the prompt
@@ -86,8 +86,8 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
     ) -> None:
         envelope = request.envelope
         with self._runtime.count_rejections(envelope.model, envelope.decision_id):
-            share = self._tenants.resolve(envelope, context.peer)
-            generation = forward_request_from_wire(request, share, self._tenants.owner(envelope, context.peer))
+            share = self._tenants.resolve(envelope)
+            generation = forward_request_from_wire(request, share, self._tenants.owner(envelope))
             held = self._request_memory.holding(*memory_of(generation))
         parent = envelope.traceparent
         del request, envelope  # free the duplicate of the body
