@@ -13,7 +13,8 @@ from roost.sim import Simulation
 from roost.sim.traces import UnreadableTrace, read_prefix_trace, read_trace
 
 LENGTHS = {"input_length": 64, "output_length": 5}
-BAILIAN = {"chat_id": 1, "parent_chat_id": -1}
+MOONCAKE = {"hash_ids": [0]}
+BAILIAN = {"chat_id": 1, "parent_chat_id": -1, **MOONCAKE}
 
 
 def written(folder: Path, rows: Iterable[dict[str, Any]]) -> Path:
@@ -30,8 +31,8 @@ def arrivals(folder: Path, times: Iterable[object], name: str = "timestamp", **f
 @pytest.mark.parametrize(
     ("times", "fields"),
     [
-        ([0, 1500], {}),
-        ([0.0001, 1500.0001], {}),
+        ([0, 1500], MOONCAKE),
+        ([0.0001, 1500.0001], MOONCAKE),
         ([0.0, 1.5], BAILIAN),
         ([0.0, 1500.0000000001], BAILIAN),
         ([1_715_000_000_000, 1_715_000_001_500], {}),
@@ -40,22 +41,44 @@ def arrivals(folder: Path, times: Iterable[object], name: str = "timestamp", **f
         (["2024-05-10T10:00:00Z", "2024-05-10T10:00:01.5Z"], {}),
     ],
 )
-def test_times_are_read_in_the_unit_that_the_file_shows(tmp_path: Path, times: list[object], fields: dict[str, int]) -> None:
+def test_times_are_read_in_the_unit_that_the_file_shows(tmp_path: Path, times: list[object], fields: dict[str, Any]) -> None:
     assert arrivals(tmp_path, times, **fields) == pytest.approx([0.0, 1.5], abs=1e-6)
 
 
 @pytest.mark.parametrize("times", [[0] * 50, range(50), [0, 0, 0, 1], [5.25 * step for step in range(20_000)]], ids=range(4))
 def test_a_burst_or_a_long_busy_trace_stays_in_milliseconds(tmp_path: Path, times: list[float]) -> None:
-    assert arrivals(tmp_path, times) == [time / 1000 for time in times]
+    assert arrivals(tmp_path, times, **MOONCAKE) == [time / 1000 for time in times]
 
 
-@pytest.mark.parametrize("times", [[0, 0.4, 2.5], [step // 3 for step in range(300)], [1_715_000_000, 1_715_000_500]], ids=range(3))
-def test_times_that_fit_both_units_get_a_warning_until_the_field_names_one(tmp_path: Path, times: list[float]) -> None:
-    with pytest.warns(UserWarning, match="timestamp_s or timestamp_ms"):
-        arrivals(tmp_path, times)
+@pytest.mark.parametrize(
+    ("times", "fields"),
+    [
+        *(([step * gap for step in range(200)], {}) for gap in (0.25, 2, 30, 600, 3600)),
+        ([0, 0.4, 2.5], MOONCAKE),
+        ([step // 3 for step in range(300)], MOONCAKE),
+    ],
+    ids=range(7),
+)
+def test_times_that_fit_both_units_are_refused_until_the_field_names_one(
+    tmp_path: Path, times: list[float], fields: dict[str, Any]
+) -> None:
+    with pytest.raises(UnreadableTrace) as caught:
+        arrivals(tmp_path, times, **fields)
+    assert caught.value.column == "timestamp"
     span = times[-1] - times[0]
     assert arrivals(tmp_path, times, "timestamp_s")[-1] == pytest.approx(span)
     assert arrivals(tmp_path, times, "timestamp_ms")[-1] == pytest.approx(span / 1000)
+
+
+def test_a_field_that_states_its_unit_wins(tmp_path: Path) -> None:
+    assert arrivals(tmp_path, [0, 30], "timestamp_s", timestamp=7) == [0, 30]
+
+
+def test_seconds_of_the_day_are_not_read_as_a_spreadsheets_days(tmp_path: Path) -> None:
+    (path := tmp_path / "trace.csv").write_text("TIMESTAMP,ContextTokens,GeneratedTokens\n40000,5,5\n43600,5,5\n")
+    with pytest.raises(UnreadableTrace) as caught:
+        read_trace(path)
+    assert (caught.value.line, caught.value.column) == (3, "TIMESTAMP")
 
 
 @pytest.mark.parametrize("time", [-1, 1_715_000_000_000_000, "soon", None])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-import warnings
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
 from itertools import cycle
@@ -223,8 +222,7 @@ class _Replay(NamedTuple):
 
 def _read_trace(path: Path, seed: int, *, with_blocks: bool) -> list[TraceRow] | PrefixTrace:
     try:
-        with warnings.catch_warnings(record=True, action="always") as doubts:
-            trace = read_any_trace(path, seed=seed, with_blocks=with_blocks)
+        return read_any_trace(path, seed=seed, with_blocks=with_blocks)
     except UnreadableTrace as error:
         if with_blocks and error.column == "hash_ids":  # a Mooncake trace can do without them
             rows = _read_trace(path, seed, with_blocks=False)
@@ -233,9 +231,6 @@ def _read_trace(path: Path, seed: int, *, with_blocks: bool) -> list[TraceRow] |
         _usage_error(f"--trace: {error}")
     except (OSError, UnicodeDecodeError) as error:
         _usage_error(f"--trace: {path} cannot be read: {getattr(error, 'strerror', None) or error}")
-    for doubt in doubts:
-        print(f"roost simulate: {doubt.message}", file=sys.stderr)
-    return trace
 
 
 def _plan_replay(

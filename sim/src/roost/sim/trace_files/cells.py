@@ -16,6 +16,7 @@ from roost.cluster.names import MAX_MODEL_NAME
 
 MAX_SECONDS: Final = 1e12
 MAX_COUNT: Final = 2**31 - 1
+MAX_SERIAL_DAYS: Final = 366  # a trace that spans more spreadsheet days more likely counts seconds
 
 _SPACES: Final = re.compile(r"(?<=\d)[ '\u2019\u00a0\u202f\u2009_](?=\d{3}(?!\d))")  # between groups of digits
 _AMBIGUOUS: Final = re.compile(r"\+?[1-9]\d{0,2}[.,]\d{3}")
@@ -28,8 +29,9 @@ _DURATION: Final = re.compile(r"(\d+):([0-5]\d):([0-5]\d(?:[.,]\d+)?)")
 _FRACTION: Final = re.compile(r"(?<=:\d\d)[.,](\d+)")
 _YEAR_LAST: Final = re.compile(r"(\d{1,2})([./-])(\d{1,2})\2\d{2,4}\b")
 _HAS_YEAR: Final = re.compile(r"\d{4}")
+_SERIAL_DATES: Final = (36_500, 73_000)
 # The range of each scale from about 2000 to 2100, its value in 1970, and its unit in seconds.
-_TIMESTAMP_SCALES: Final = ((36_500, 73_000, 25_569, 86_400.0), (9e8, 4e9, 0, 1.0), (9e11, 4e12, 0, 0.001))
+_TIMESTAMP_SCALES: Final = ((*_SERIAL_DATES, 25_569, 86_400.0), (9e8, 4e9, 0, 1.0), (9e11, 4e12, 0, 0.001))
 _UNSET: Final = datetime(1, 1, 1, tzinfo=UTC)
 
 
@@ -49,6 +51,7 @@ class Locale:
         self._has_points = self._mark == "." or (not self._mark and not marks and separator != ";")  # semicolons hint at decimal commas
         self._day_first = day_first.pop() if len(day_first) == 1 else None
         self._first_date: date | None = None
+        self._first_serial = 0.0
 
     def count(self, cell: str) -> int:
         """Parse a whole number from 0 to MAX_COUNT."""
@@ -84,6 +87,10 @@ class Locale:
         if _is_date(text):
             return self.seconds(text)
         number = self.number(text)
+        if _SERIAL_DATES[0] <= number < _SERIAL_DATES[1]:
+            self._first_serial = self._first_serial or number
+            if abs(number - self._first_serial) > MAX_SERIAL_DAYS:
+                raise ValueError(f"{cell!r:.80} may count days, as a spreadsheet does, or seconds; write it as 2024-05-10 18:15:46")
         for least, most, zero, unit_s in _TIMESTAMP_SCALES:
             if least <= number < most:
                 return (number - zero) * unit_s

@@ -1,13 +1,12 @@
 """Parse requests in Mooncake's format, and in those that borrow its field names.
 
-Mooncake's `timestamp` is in milliseconds, but Alibaba's Bailian traces and many logs have seconds there. The first rows decide the unit.
-If the whole trace then has a rate that suggests the other unit, the reader gets a warning. `timestamp_ms` or `timestamp_s` states the unit.
+Mooncake's `timestamp` is in milliseconds, but Alibaba's Bailian traces and many logs have seconds there. Unix times show their unit, and
+`hash_ids` show Mooncake's own format, unless the rate speaks against it. Others must name the field `timestamp_ms` or `timestamp_s`.
 """
 
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice
@@ -42,11 +41,7 @@ def read_requests(objects: Iterator[JsonFields], *, with_blocks: bool) -> Iterat
         output_tokens = fields.count("output_length")
         blocks = _blocks(fields, prompt_tokens) if with_blocks and fields.has("hash_ids") else NO_BLOCKS
         yield fields.line, TracedRequest(model, prompt_tokens, output_tokens, blocks, arrival_s)
-    if doubt := clock.doubt():
-        # Earlier releases read such a trace, so this is no error.
-        unit = "seconds" if clock.is_in_seconds else "milliseconds"
-        remedy = "rename it to timestamp_s or timestamp_ms"
-        warnings.warn(f"the trace's timestamp is read as {unit}, but may have another unit: {doubt}; {remedy}", stacklevel=2)
+    clock.check()
 
 
 def _blocks(fields: JsonFields, prompt_tokens: int) -> BlockIds:
@@ -75,13 +70,15 @@ class _TraceClock:
         # A Bailian trace that was converted to milliseconds has no fractions.
         is_bailian = self._has_fractions and sample[0].has("parent_chat_id")
         is_unix = bool(numbers) and all(UNIX_SECONDS[0] <= number < UNIX_SECONDS[1] for number in numbers)
-        self.is_in_seconds = is_bailian or is_unix
+        self._is_in_seconds = is_bailian or is_unix
+        self._first: JsonFields | None = None
+        self._has_ids = False
         self._count = 0
         self._earliest = math.inf
         self._latest = -math.inf
 
     def arrival_s(self, fields: JsonFields) -> float:
-        name = next(filter(fields.has, ("timestamp", *_STATED_UNITS)), "timestamp")
+        name = next(filter(fields.has, _STATED_UNITS), "timestamp")
         if not fields.has(name) and (fields.has("delay") or fields.has("session_id")):
             # Tools also disagree on whether a later turn's input_length includes the earlier turns.
             cause = "a session's delay counts from the end of a response, so it gives no arrival time"
@@ -93,22 +90,26 @@ class _TraceClock:
             raise fields.error(name, f"{fields.text(name):.80} must be from 0 to {MAX_TIMESTAMP:g}; convert a finer unit to milliseconds")
         if name in _STATED_UNITS:
             return number / _STATED_UNITS[name]
+        self._first = self._first or fields
+        self._has_ids = self._has_ids or fields.has("hash_ids")
         self._count += 1
         self._earliest = min(self._earliest, number)
         self._latest = max(self._latest, number)
-        return number if self.is_in_seconds else number / MS_PER_S
+        return number if self._is_in_seconds else number / MS_PER_S
 
-    def doubt(self) -> str:
-        """Return why the times that were read may have the other unit, or ""."""
+    def check(self) -> None:
+        """Raise UnreadableTrace if the times that were read may have the other unit."""
         span = self._latest - self._earliest
-        if span <= 0:
-            return ""
+        if self._first is None or not span or self._is_in_seconds or self._earliest >= UNIX_SECONDS[0] * MS_PER_S:
+            return
+        if not self._has_ids or self._is_too_dense(span):
+            doubt = f"the {self._count:,} requests take {span:g} s if it is in seconds, and {span / MS_PER_S:g} s if in milliseconds"
+            raise self._first.error("timestamp", f"states no unit: {doubt}; rename it to timestamp_s or timestamp_ms")
+
+    def _is_too_dense(self, span: float) -> bool:
+        """Return whether the times look like seconds, although the rows have Mooncake's ids."""
         mean_gap = span / (self._count - 1)
-        if self.is_in_seconds:
-            is_doubtful = mean_gap >= DOUBTFUL_GAP
-        elif self._has_fractions:
-            is_doubtful = mean_gap < DOUBTFUL_GAP and span < MAX_DOUBTFUL_SPAN
-        else:
-            # A burst is often written as 0, 1, 2 and so on, or within a few milliseconds.
-            is_doubtful = mean_gap < 1 and DOUBTFUL_GAP <= span < MAX_DOUBTFUL_SPAN
-        return f"the {self._count:,} requests take {span:g} s or {span / MS_PER_S:g} s" if is_doubtful else ""
+        if self._has_fractions:
+            return mean_gap < DOUBTFUL_GAP and span < MAX_DOUBTFUL_SPAN
+        # A burst is often written as 0, 1, 2 and so on, or within a few milliseconds.
+        return mean_gap < 1 and DOUBTFUL_GAP <= span < MAX_DOUBTFUL_SPAN
