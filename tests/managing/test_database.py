@@ -182,6 +182,59 @@ def test_a_backup_restores_into_any_database_and_reaches_the_gateways(tmp_path, 
         assert cluster.admin("restore", tmp_path / "again") == len(saved)
 
 
+@pytest.mark.parametrize("witness", ["the database", "a database of 0.6.0", "a gateway", "a gateway that was away"])
+def test_a_restore_keeps_the_revocations_that_anyone_knows(tmp_path, witness):
+    def statuses(gateway):
+        return [gateway.request("GET", "/v1/models", each).status_code for each in keys]
+
+    def names():
+        return [each.name for each in cluster.admin("entries", "key")]
+
+    with managed_cluster(tmp_path) as cluster:
+        keys = [cluster.admin("put", "key", name, {}).secret for name in ("kept", "leaver")]
+        if "gateway" in witness:
+            gateway = cluster.start_gateway("--require-keys")
+            eventually(lambda: statuses(gateway) == [200, 200])
+        cluster.roost("database", "backup", "b")
+        cluster.admin("delete", "key", "leaver")
+        cluster.admin("put", "key", "leaver", {})
+        if "gateway" in witness:
+            eventually(lambda: statuses(gateway) == [200, 401])
+            cluster.await_subscribers(1)
+        if witness == "a gateway that was away":
+            gateway.process.terminate()
+            gateway.process.wait(HANG_TIMEOUT_S)
+        cluster.processes.kill("coordinator")
+        if "gateway" in witness:
+            shutil.rmtree(tmp_path / "state")
+        elif witness == "a database of 0.6.0":
+            with closing(sqlite3.connect(tmp_path / "state/roost.db")) as database, database:
+                database.execute("DELETE FROM roost_revoked_keys")
+        cluster.processes.start_coordinator()
+        if witness == "a gateway":
+            eventually(lambda: cluster.admin("status").subscribers)
+
+        for _ in range(2):  # the second replaces a database that has another identity than the backup
+            cluster.admin("restore", tmp_path / "b", (warnings := []).append)
+            if witness != "a gateway that was away":
+                assert any("leaver" in each for each in warnings)
+                assert names() == ["kept"]
+        if witness == "a gateway that was away":
+            gateway.start()
+            eventually(lambda: names() == ["kept"])
+        if "gateway" in witness:
+            assert statuses(gateway) == [200, 401]
+
+
+def test_a_key_that_only_an_older_restore_dropped_comes_back(tmp_path):
+    with managed_cluster(tmp_path) as cluster:
+        cluster.admin("put", "key", "first", {})
+        cluster.admin("back_up", tmp_path / "older")
+        cluster.admin("put", "key", "second", {})
+        cluster.admin("back_up", tmp_path / "newer")
+        assert [cluster.admin("restore", tmp_path / each) for each in ("older", "newer")] == [1, 2]
+
+
 def test_a_new_database_is_followed_only_with_the_operators_consent(tmp_path):
     with managed_cluster(tmp_path) as cluster:
         gateway = cluster.start_gateway()
@@ -239,8 +292,8 @@ def test_uploads_travel_with_a_backup_and_a_restore_names_missing_ones(tmp_path)
     (tmp_path / "old").mkdir()
     with managed_cluster(tmp_path / "old") as old:
         old.admin("put", "model", "mine", {"source": old.admin("upload", [file])})
-        old.roost("database", "backup", tmp_path / "bare")
-        old.roost("database", "backup", tmp_path / "full", "--uploads")
+        old.roost("database", "backup", tmp_path / "bare", "--no-uploads")
+        old.roost("database", "backup", tmp_path / "full")
     with managed_cluster(tmp_path) as cluster:
         cluster.admin("restore", tmp_path / "bare", (warnings := []).append)
         assert ["mine" in each for each in warnings] == [True]
@@ -251,7 +304,7 @@ def test_uploads_travel_with_a_backup_and_a_restore_names_missing_ones(tmp_path)
             cluster.admin("back_up", tmp_path / "state/roost.db")
         cluster.admin("restore", tmp_path / "full", (warnings := []).append)
         assert not warnings
-        cluster.roost("database", "backup", "again", "--uploads", "--state-dir", "state")
+        cluster.roost("database", "backup", "again", "--state-dir", "state")
         cluster.roost("database", "restore", "again", "--database", "offline/roost.db", "--yes")
         cluster.roost("database", "restore", "again", "--state-dir", "new", "--yes")
     for folder in ("state", "offline", "new"):

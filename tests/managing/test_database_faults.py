@@ -66,7 +66,8 @@ async def test_the_migrations_lead_to_the_tables_of_a_new_database_and_older_coo
     def as_first_release(connection):
         for column in ("migration", "identity", "replaces_json", "since"):
             connection.exec_driver_sql(f"ALTER TABLE roost_meta DROP COLUMN {column}")
-        connection.exec_driver_sql("DROP TABLE roost_gateways")
+        for table in ("gateways", "revoked_keys", "running"):
+            connection.exec_driver_sql(f"DROP TABLE roost_{table}")
         connection.exec_driver_sql("ALTER TABLE roost_requests DROP COLUMN error")
         for table, column in (("requests", "is_background"), ("usage", "background"), ("usage", "background_tokens")):
             connection.exec_driver_sql(f"ALTER TABLE roost_{table} DROP COLUMN {column}")
@@ -100,7 +101,7 @@ async def test_a_backup_with_anything_unusable_changes_nothing(opened):
         with pytest.raises(InvalidField):
             await opened.rewrite(partial(backup.restore, file=bad))
         assert await read(opened) == before
-    assert await opened.rewrite(partial(backup.restore, file=backup_of(good))) == 1
+    assert (await opened.rewrite(partial(backup.restore, file=backup_of(good)))).entries == 1
     assert (await read(opened)).lineage.continues(before.lineage)
 
 

@@ -44,6 +44,7 @@ class Operator:
         self.cluster, self.rng, self.state = cluster, rng, cluster.folder / "state"
         self.expected, self.secrets, self.uploads, self.numbers = Expected(), [], {}, iter(range(10**6))
         self.estimated = set()  # the keys whose usage is not exact
+        self.revoked = set()
         server.script = self.answer
         cluster.start_worker("w", "--cluster-models=trusted")
         self.gateway = cluster.start_gateway("--require-keys")
@@ -75,6 +76,7 @@ class Operator:
         self.create_key()
         self.cluster.admin("delete", "key", name)
         del self.expected.keys[name]
+        self.revoked.add(name)
 
     def add_model(self):
         number = next(self.numbers)
@@ -163,17 +165,24 @@ class Operator:
         self.backed_up = deepcopy(self.expected)
         self.revoke()  # the backup and the copy now have a revoked key
 
+    def expect_backup(self):
+        self.expected = deepcopy(self.backed_up)
+        self.expected.keys = {name: secret for name, secret in self.expected.keys.items() if name not in self.revoked}
+
     def restore(self):
         self.cluster.admin("restore", self.cluster.folder / "backup")
-        self.expected = deepcopy(self.backed_up)
+        self.expect_backup()
+        self.create_key()  # all others may be revoked
 
     def restore_lost_file_offline(self):
         self.cluster.processes.kill("coordinator")
         for file in self.state.glob("roost.db*"):
             file.unlink()
         self.cluster.roost("database", "restore", "backup", "--database", self.state / "roost.db", "--yes")
-        self.expected = deepcopy(self.backed_up)
+        self.expect_backup()
         self.start_coordinator()
+        eventually(lambda: {entry.name for entry in self.cluster.admin("entries", "key")} == self.expected.keys.keys())
+        self.create_key()
 
     def restart_gateway(self):
         self.gateway.process.terminate()  # a kill may lose the records of the last second
@@ -307,3 +316,5 @@ def test_a_database_that_went_back_and_was_written_again_revives_no_key(tmp_path
         assert gateway.request("GET", "/api/version", revoked).status_code == 401
         cluster.roost("database", "accept", "--yes")
         eventually(lambda: gateway.request("GET", "/api/version", new).status_code == 200)
+        assert gateway.request("GET", "/api/version", revoked).status_code == 401
+        assert "ada" not in {entry.name for entry in cluster.admin("entries", "key")}

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from roost.cluster.errors import InvalidField
-from roost.coordinator.database import backup, record_reads, record_writes
+from roost.coordinator.database import backup, record_reads, record_writes, running_records
 from roost.coordinator.database.connection import Database
 from roost.v1 import records_pb2 as wire
 
@@ -174,6 +174,36 @@ def test_storing_a_batch_needs_no_statement_that_older_sqlite_lacks(tmp_path):
     assert len(records.requests()) == 2
     assert not [each for each in statements if "RETURNING" in each]
     records.database.close()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_running_request_counts_once_however_its_reports_and_its_gateways_silences_fall(records, seed):
+    rng, expected, last_reports = random.Random(seed), {}, {}
+    for sequence in range(1, 40):
+        run_id = rng.choice([each for each in range(1, 12) if each not in expected] or [sequence + 100])
+        record = wire.RecordedRequest(
+            run_id=run_id, at=NOW - run_id, key="a", model=rng.choice("mn"), outcome="gateway_lost", output_tokens=sequence
+        )
+        batch = wire.RecordBatch(source="a", sequence=sequence, running=[record])
+        last_reports[run_id] = record
+        if rng.random() < 0.2:
+            expected[run_id] = batch.requests.add(run_id=run_id, at=record.at, key="a", model="m", outcome="ok", output_tokens=500)
+        records.store(batch, batch)
+        if rng.random() < 0.4:
+            records.run(running_records.count_silent, before=NOW + 1, now=NOW)
+    records.run(running_records.count_silent, before=NOW + 1, now=NOW)
+    final = (last_reports | expected).values()
+    assert sorted((each.at, each.output_tokens) for each in records.requests()) == sorted((each.at, each.output_tokens) for each in final)
+    assert {each.model: each.requests for each in records.usage("model")} == Counter(each.model for each in final)
+    [total], tokens = records.usage(), sum(each.output_tokens for each in final)
+    assert (total.output_tokens, total.failed) == (tokens, len(last_reports) - len(expected))
+    assert {each.tokens for each in records.run(record_reads.key_tokens, since=0.0, now=NOW)} == {tokens}
+
+
+def test_a_report_is_no_record_while_its_gateway_is_heard_from(records):
+    records.store(wire.RecordBatch(source="a", sequence=1, running=[wire.RecordedRequest(run_id=1, at=NOW, output_tokens=5)]))
+    records.run(running_records.count_silent, before=NOW - 1, now=NOW)
+    assert not records.requests()
 
 
 def test_a_backup_keeps_records_and_totals(records, tmp_path):

@@ -4,11 +4,13 @@ import csv
 import inspect
 import io
 import json
+import sqlite3
 import sys
 import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import grpc
@@ -277,6 +279,26 @@ def test_a_translated_request_keeps_its_cold_start(cluster, tmp_path):
     eventually(lambda: past(cluster.gateway, key))
     [record] = past(cluster.gateway, key)
     assert record["load_s"] > 0
+
+
+def test_the_stream_of_a_killed_gateway_is_counted(tmp_path):
+    def is_reported():
+        with closing(sqlite3.connect(tmp_path / "state/roost.db")) as database:
+            return database.execute("SELECT 1 FROM roost_running WHERE output_tokens >= 5").fetchall()
+
+    with managed_cluster(tmp_path) as cluster:
+        cluster.start_worker("w")
+        gateway = cluster.start_gateway()
+        cluster.await_subscribers(2)
+        cluster.admin("put", "model", "slow", SIMULATED | {"options": {"time_scale": 1.0}, "limits": {"context_tokens": 100_000}})
+        headers = {"Authorization": f"Bearer {cluster.admin('put', 'key', 'ada', {}).secret}"}
+        body = {"model": "slow", "prompt": "word " * 80, "max_tokens": 90_000, "stream": True}
+        with httpx.stream("POST", f"{gateway.url}/v1/completions", json=body, headers=headers, timeout=HANG_TIMEOUT_S):
+            eventually(is_reported)
+            gateway.kill()
+        [record] = eventually(lambda: cluster.roost_json("requests")["requests"])
+        assert (record["outcome"], record["route"], record["prompt_tokens"]) == ("gateway_lost", "/v1/completions", 100)
+        assert totals(cluster)["ada"]["output_tokens"] == record["output_tokens"] >= 5
 
 
 def test_a_cancelled_stream_counts_what_it_used(cluster):

@@ -42,7 +42,11 @@ GPU = "needs a GPU: cli/tests/test_gpus.py runs it on stand-in GPUs"
 SECURED = "needs a cluster that requires certificates: test_security"
 RECORDED = "needs a gateway's records: tests/managing/test_usage.py"
 POSTGRESQL = "needs PostgreSQL and a stopped coordinator: tests/managing/test_database.py makes this move"
+POD = "needs a pod of the chart"
 SKIPPED = {
+    "kubectl --namespace roost exec roost-coordinator-0 -- /operator/roost database backup /var/lib/roost/state/roost.backup": POD,
+    "kubectl --namespace roost exec roost-coordinator-0 -- sh -c 'cd /var/lib/roost/state && tar -cf - roost.backup*' "
+    "> roost-backup.tar": POD,
     "roost database backup move.backup --offline": POSTGRESQL,
     "roost database restore move.backup --database postgresql://roost:PASSWORD@HOST/roost --yes": POSTGRESQL,
     "roost init --database postgresql://roost:PASSWORD@HOST/roost": POSTGRESQL,

@@ -113,6 +113,8 @@ def check_usage(run, records, totals):
         record = by_id.get(request.id)
         if record is None or request.id not in run.prompt_tokens:
             continue
+        if record.outcome == "gateway_lost" and any(each.loses_records for each in run.history.circumstances):
+            continue  # its last report, which is an estimate
         if request.error:
             if not request.is_background and record.output_tokens > output_tokens(request):
                 yield f"{request}: it has failed, and {record.output_tokens} output tokens were recorded"

@@ -27,3 +27,10 @@ def test_only_a_rollback_undoes_the_history(snapshots, offered, is_undone):
     for entries in snapshots:
         history = history.followed_by(entries)
     assert history.is_undone_by(offered, 5) == is_undone
+
+
+def test_a_revoked_key_of_a_restored_database_is_unusable_and_no_sign_of_a_rollback():
+    history = KeyHistory(keys(2)).followed_by([]).replaced_by(keys(2))
+    assert not history.without_revoked(keys(2))
+    assert not history.is_undone_by(keys(2), 5)
+    assert KeyHistory(keys(2)).replaced_by([]).replaced_by(keys(2)).without_revoked(keys(2)) == keys(2)

@@ -46,7 +46,7 @@ StateDir = Annotated[
 def register(app: typer.Typer) -> None:
     group = typer.Typer(no_args_is_help=True, help="Check, back up and restore the coordinator's database.")
     group.command(epilog=examples("roost database status"))(status)
-    group.command(epilog=examples("roost database backup roost.backup --uploads", "roost database backup roost.backup --offline"))(backup)
+    group.command(epilog=examples("roost database backup roost.backup", "roost database backup roost.backup --offline"))(backup)
     group.command(epilog=examples("roost database restore roost.backup --yes"))(restore)
     group.command(epilog=examples("roost database accept --yes"))(accept)
     app.add_typer(group, name="database")
@@ -88,12 +88,12 @@ def backup(
     file: File,
     *,
     connection: Connection,
-    uploads: Annotated[bool, typer.Option("--uploads", metavar="", help="Also copy the uploaded model files, to FILE.uploads.")] = False,
+    uploads: Annotated[bool, typer.Option("--uploads/--no-uploads", metavar="", help="Copy the uploaded models, to FILE.uploads.")] = True,
     offline: Offline = False,
     database: Location = "",
     state_dir: StateDir = None,
 ) -> None:
-    """Write a backup of the database. The cluster may keep running."""
+    """Write a backup of the database and the uploaded models. The cluster may keep running."""
 
     async def main() -> None:
         async with _admin(connection, database, state_dir, is_offline=offline) as admin:
@@ -101,7 +101,8 @@ def backup(
             print(printable(f"Wrote {file}."))
             if uploads:
                 missing = await admin.back_up_uploads(file, _show_upload)
-                print(printable(f"Wrote {beside(file)}." if beside(file).exists() else "There are no uploads."))
+                if beside(file).exists():
+                    print(printable(f"Wrote {beside(file)}, with the uploaded models. A restore needs it beside {file.name}."))
                 show_warnings(f"The coordinator lacks the uploaded files of {name}." for name in missing)
 
     run(main)
@@ -111,7 +112,7 @@ def backup(
 def restore(
     file: File, *, connection: Connection, yes: Yes = False, offline: Offline = False, database: Location = "", state_dir: StateDir = None
 ) -> None:
-    """Replace the database's content with a backup, also one from another kind of database. Keys revoked since become valid again.
+    """Replace the database's content with a backup, also one from another kind of database. Keys revoked since stay revoked.
 
     Either all of it is restored or nothing. Uploads in FILE.uploads are restored too. A corrupt SQLite file is moved aside.
     """
@@ -135,7 +136,7 @@ def restore(
 def accept(*, connection: Connection, yes: Yes = False) -> None:
     """Make the cluster use the coordinator's present database, in place of another or a newer one that it used before.
 
-    Workers and gateways then drop their copies: keys that this database lacks stop working, and those that it still has work again.
+    Workers and gateways then drop their copies, so keys that this database lacks stop working. Keys that a gateway saw revoked stay so.
     """
     is_confirmed = _confirmed("Replace the cluster's models, keys and tenants with those of the coordinator's present database?", yes=yes)
 

@@ -679,6 +679,7 @@ class ConfigReceipt(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
+    REVOKED_KEYS_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """As in ConfigSnapshot."""
     problem: _builtins.str
@@ -699,6 +700,10 @@ class ConfigReceipt(_message.Message):
     def standby(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The models that the worker accepts but does not serve while another worker owns their server, and why, by name."""
 
+    @_builtins.property
+    def revoked_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Digests of the snapshot's keys that the gateway knows to be revoked. It refuses them, and the coordinator removes them."""
+
     def __init__(
         self,
         *,
@@ -708,10 +713,11 @@ class ConfigReceipt(_message.Message):
         problem: _builtins.str = ...,
         changes: _abc.Iterable[Global___ModelChange] | None = ...,
         standby: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        revoked_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "presets", b"presets", "problem", b"problem", "refusals", b"refusals", "serial", b"serial", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "presets", b"presets", "problem", b"problem", "refusals", b"refusals", "revoked_keys", b"revoked_keys", "serial", b"serial", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -855,7 +861,7 @@ class ConfigSnapshot(_message.Message):
 
     @_builtins.property
     def revoked_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Only in a subscriber's saved copy: digests of the keys that this database has revoked, oldest first."""
+        """Only in a subscriber's saved copy: digests of the keys that it has seen revoked, oldest first."""
 
     def __init__(
         self,

@@ -43,6 +43,7 @@ class RecordedRequest(_message.Message):
     DECODE_S_FIELD_NUMBER: _builtins.int
     IS_BACKGROUND_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
     at: _builtins.float
     """When it arrived."""
     request_id: _builtins.str
@@ -60,7 +61,7 @@ class RecordedRequest(_message.Message):
     worker: _builtins.str
     """The last worker that it was sent to. Empty: none."""
     outcome: _builtins.str
-    """"ok", "cancelled", "gave_up", "model_server_error", or an error's reason in lower case."""
+    """"ok", "cancelled", "gave_up", "gateway_lost", "model_server_error", or an error's reason in lower case."""
     prompt_tokens: _builtins.int
     """Including the cached ones."""
     cached_tokens: _builtins.int
@@ -81,6 +82,8 @@ class RecordedRequest(_message.Message):
     """True if the request was background work."""
     error: _builtins.str
     """The error message that its client got, up to any JSON object that it quotes. Empty: none, or an older gateway served it."""
+    run_id: _builtins.int
+    """Only from a gateway: a random number that a request's record shares with its reports in RecordBatch.running. 0: there were none."""
     def __init__(
         self,
         *,
@@ -103,10 +106,11 @@ class RecordedRequest(_message.Message):
         decode_s: _builtins.float = ...,
         is_background: _builtins.bool = ...,
         error: _builtins.str = ...,
+        run_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_model", b"asked_model", "at", b"at", "cached_tokens", b"cached_tokens", "decode_s", b"decode_s", "error", b"error", "is_background", b"is_background", "is_estimate", b"is_estimate", "key", b"key", "load_s", b"load_s", "model", b"model", "outcome", b"outcome", "output_tokens", b"output_tokens", "prefill_s", b"prefill_s", "prompt_tokens", b"prompt_tokens", "queued_s", b"queued_s", "request_id", b"request_id", "route", b"route", "tenant", b"tenant", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_model", b"asked_model", "at", b"at", "cached_tokens", b"cached_tokens", "decode_s", b"decode_s", "error", b"error", "is_background", b"is_background", "is_estimate", b"is_estimate", "key", b"key", "load_s", b"load_s", "model", b"model", "outcome", b"outcome", "output_tokens", b"output_tokens", "prefill_s", b"prefill_s", "prompt_tokens", b"prompt_tokens", "queued_s", b"queued_s", "request_id", b"request_id", "route", b"route", "run_id", b"run_id", "tenant", b"tenant", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -182,6 +186,7 @@ class RecordBatch(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     """Identifies one run of the sending process. 1-64 characters."""
     sequence: _builtins.int
@@ -194,6 +199,10 @@ class RecordBatch(_message.Message):
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelEvent]:
         """From a worker."""
 
+    @_builtins.property
+    def running(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordedRequest]:
+        """From a gateway: the records that its running requests are to have if it is lost now. Each replaces the last with its run_id."""
+
     def __init__(
         self,
         *,
@@ -201,10 +210,11 @@ class RecordBatch(_message.Message):
         sequence: _builtins.int = ...,
         requests: _abc.Iterable[Global___RecordedRequest] | None = ...,
         events: _abc.Iterable[Global___ModelEvent] | None = ...,
+        running: _abc.Iterable[Global___RecordedRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "requests", b"requests", "sequence", b"sequence", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "requests", b"requests", "running", b"running", "sequence", b"sequence", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

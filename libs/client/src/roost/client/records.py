@@ -139,7 +139,8 @@ def stays(events: Iterable[wire.ModelEvent], state: ClusterState, since: float, 
 
 def fields_of(record: Message, by: Sequence[str] = GROUPS) -> dict[str, Any]:
     """Return a record's fields, with times to the millisecond. A total lacks the groups that are not in `by`."""
-    names = [name for name in record.DESCRIPTOR.fields_by_name if name in by or name not in GROUPS]
+    hidden = {*GROUPS, "run_id"}.difference(by)
+    names = [name for name in record.DESCRIPTOR.fields_by_name if name not in hidden]
     return {name: round(value, 3) if isinstance(value := getattr(record, name), float) else value for name in names}
 
 

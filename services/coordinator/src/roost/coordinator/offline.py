@@ -13,6 +13,7 @@ from pathlib import Path
 from roost.cluster.config_entries import MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.coordinator.admin.last_database import WrongDatabase, read_last
+from roost.coordinator.admin.stored import kept_revocations
 from roost.coordinator.admin.uploads import Uploads
 from roost.coordinator.database import backup, entries
 from roost.coordinator.database.connection import Database
@@ -62,6 +63,8 @@ class OfflineAdmin:
         """Copy the models' uploads beside the backup, and return the models whose upload is missing."""
         with self._database() as database, _as_invalid_field():
             listed = self._uploads.listed(await _models(database))
+            if listed.missing and self._folder is None:
+                raise InvalidField("state_dir", "is needed, because the uploaded models are in the coordinator's state folder")
             for upload in listed.uploads:
                 on_upload(upload.files)
                 await copy_upload(beside(path), upload.files, lambda source: read_pieces(self._uploads.find(source)[0]))
@@ -76,11 +79,11 @@ class OfflineAdmin:
                 if files := whole_files(folder):
                     on_upload(files)
                     await self._uploads.receive(files, read_pieces(*(folder / each.name for each in files)))
-            count = await database.rewrite(partial(backup.restore, file=file, in_place_of=[read_last(self._folder)]))
+            restored = await database.rewrite(partial(backup.restore, file=file, in_place_of=[read_last(self._folder)]))
             self._uploads.release(None, models := await _models(database))
-        for warning in self._uploads.warnings(models):
+        for warning in (*kept_revocations(restored.revoked_keys), *self._uploads.warnings(models)):
             on_warning(warning)
-        return count
+        return restored.entries
 
 
 async def _models(database: Database) -> list[ConfigEntry]:

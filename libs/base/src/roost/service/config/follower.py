@@ -96,13 +96,14 @@ class ConfigFollower:
                 log.warning("snapshot_ignored", file=str(self._file), why=str(error))
             return None
         self.last, self._keys = lineage_of(snapshot), KeyHistory(snapshot.entries, snapshot.revoked_keys)
-        return snapshot.entries
+        return self._keys.without_revoked(snapshot.entries)
 
     def confirm(self, user: ConfigUser) -> None:
         """Send a receipt for the current snapshot, if there is one."""
         for outbox, serial in self._serials.items():
             receipt = user.receipt()
             receipt.serial, receipt.problem = serial, self._save_problem
+            receipt.revoked_keys.extend(sorted(self._keys.revived))
             outbox.put_nowait(WatchConfigRequest(receipt=receipt))
 
     async def run(self, hello: admin_pb2.Subscriber, user: ConfigUser) -> None:
@@ -199,11 +200,11 @@ class ConfigFollower:
             return
         is_same = snapshot.is_unchanged and outbox in self._serials and offered.identity in ("", self.last.identity)
         is_same_database = offered.identity in (UNKNOWN, self.last.identity)
-        self._keys = self._keys.followed_by(entries) if is_same_database else KeyHistory(entries)
+        self._keys = self._keys.followed_by(entries) if is_same_database else self._keys.replaced_by(entries)
         self.last = Lineage(offered.identity or self.last.identity, offered.revision)
         self.gives_turns = snapshot.gives_turns
         if not is_same:
-            await user.apply(entries)
+            await user.apply(self._keys.without_revoked(entries))
             copy = admin_pb2.ConfigSnapshot(entries=entries, database=self.last.identity, revision=self.last.revision)
             copy.revoked_keys.extend(self._keys.revoked)
             await self._save(copy, hello)

@@ -15,6 +15,8 @@ from roost.v1.records_pb2 import RecordFilter
 GROUPS: Final = ("day", "key", "tenant", "model")
 NOT_FAILED: Final = ("ok", "cancelled")
 GAVE_UP: Final = "gave_up"  # the outcome of a request whose caller left after a long wait with nothing
+GATEWAY_LOST: Final = "gateway_lost"  # the outcome of a request that its gateway never saw the end of
+REPORT_RUNNING_S: Final = 1.0  # between two reports of what a running request has used
 MAX_LAST_USES: Final = 1000  # keys in one call
 MAX_RUNNING_LISTED: Final = 5000  # they must fit one message
 _BEFORE_ANY_RECORD: Final = (1.0, 2.0)  # a valid period, in Unix time

@@ -67,6 +67,11 @@ class Spool:
                 if (named := _NAME.fullmatch(path.name)) and not began_at < (found := path.stat()).st_mtime <= time.time():
                     self._append(Waiting(path, int(named[1]), max(BLOCK_BYTES, found.st_size)))
 
+    @property
+    def used_share(self) -> float:
+        """The share of `max_bytes` that the waiting batches take."""
+        return self._size_bytes / self._max_bytes
+
     def _append(self, batch: Waiting) -> None:
         self.waiting.append(batch)
         self._size_bytes += batch.size_bytes

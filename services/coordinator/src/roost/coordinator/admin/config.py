@@ -42,12 +42,14 @@ from roost.coordinator.lease.leadership import Leadership
 from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.service.auth.tenants import Tenants
 from roost.service.catalogue_file import truncate_names
+from roost.service.config.key_history import key_digest
 from roost.service.telemetry.logs import get_logger
 from roost.v1.admin_pb2 import DescribeModelResponse, WorkerQuery
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
+    from roost.coordinator.database.backup import Restored
     from roost.coordinator.database.connection import Database
 
 POLL_S: Final = 0.5  # for the writes of other coordinators, and the database's return
@@ -94,6 +96,8 @@ class ClusterConfig:
         self._in_file: dict[EntryId, ConfigEntry] = {}
         self._is_current = database is None  # the database has been read since this coordinator became the leader
         self._accessing = asyncio.Lock()  # results are applied in the order of their transactions
+        self._revoking = asyncio.Lock()
+        self._revoked_again: list[str] = []  # on a gateway's word, since the last restore
         catalogue.watch(self._file_reloaded)
         self._file_reloaded()
 
@@ -116,6 +120,7 @@ class ClusterConfig:
             log.warning("database_at_risk", why=self.database.warning)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._remember_gateways())
+            tasks.create_task(self._keep_revocations())
             while True:
                 with suppress(DatabaseUnavailable):
                     await self.refresh()
@@ -182,18 +187,42 @@ class ClusterConfig:
         database = self.database
         from roost.coordinator.database.entries import take_place_of  # noqa: PLC0415
 
+        self._revoked_again.clear()
         await database.run(partial(take_place_of, others=self._followed()), writes=True)
         await self.refresh()
 
-    async def restore(self, file: IO[bytes]) -> int:
-        """Replace the database's content with a backup, accept it, and return the number of entries. Also raises InvalidField."""
+    async def restore(self, file: IO[bytes]) -> Restored:
+        """Replace the database's content with a backup, and accept it. Also raises InvalidField."""
         database = self.database
         from roost.coordinator.database.backup import restore  # noqa: PLC0415
 
-        count = await database.rewrite(partial(restore, file=file, in_place_of=self._followed()))
+        self._revoked_again.clear()
+        restored = await database.rewrite(partial(restore, file=file, in_place_of=self._followed(), known=self.stored))
         with suppress(DatabaseUnavailable):  # the restore has happened all the same
             await self.refresh()
-        return count
+        return restored
+
+    async def remove_revoked_keys(self) -> list[str]:
+        """Remove the keys that a restore has brought back and that a gateway knows to be revoked. Return all their names."""
+        async with self._revoking:
+            digests = {digest for gateway in self.subscribers.connected(GATEWAY) for digest in gateway.revoked_keys}
+            revived = [key for key in self.stored.of_kind(KEY) if key_digest(key) in digests] if digests else []
+            for key in revived:
+                await self.write((KEY, key.name), partial(_unless_same_key, key))
+                log.warning("key_revoked_again", key=key.name, why="a gateway saw its revocation, which this database lacked")
+                self._revoked_again.append(key.name)
+            return list(self._revoked_again)
+
+    async def _keep_revocations(self) -> None:
+        """Take the revocations of gateways that connect after a restore."""
+        while True:
+            await self.subscribers.has_revoked_keys.wait()
+            self.subscribers.has_revoked_keys.clear()
+            try:
+                await self.remove_revoked_keys()
+            except DatabaseUnavailable:
+                await asyncio.sleep(ALONE_POLL_S)
+                self.subscribers.has_revoked_keys.set()
 
     def _followed(self) -> list[Lineage]:
         return [self._last, *(each.follows for each in self.subscribers.listed())]
@@ -384,6 +413,12 @@ class ClusterConfig:
         in_file = {name for _, name in self._in_file}
         models = [*self._in_file.values(), *(entry for entry in self.stored.of_kind(MODEL, GROUP) if entry.name not in in_file)]
         self.subscribers.publish(self.stored.lineage, {WORKER: models, GATEWAY: self.stored.of_kind(KEY, TENANT)})
+
+
+def _unless_same_key(revoked: ConfigEntry, stored: Stored) -> ConfigEntry | None:
+    """Return the key that has taken a revoked key's name meanwhile, or None."""
+    present = stored.entries.get((KEY, revoked.name))
+    return None if present is None or key_digest(present) == key_digest(revoked) else present
 
 
 def _check_continues(found: Lineage, last: Lineage) -> None:

@@ -19,7 +19,7 @@ from roost.coordinator.admin.servicer import Context
 from roost.coordinator.lease.leadership import Leadership
 from roost.service.auth.callers import caller, check_worker_identity
 from roost.service.auth.roles import Role
-from roost.service.records.queries import MAX_LAST_USES, restrict
+from roost.service.records.queries import MAX_LAST_USES, REPORT_RUNNING_S, restrict
 from roost.service.times import DAY_S, LAST_TIME_S
 from roost.v1 import records_pb2 as wire
 from roost.v1 import records_pb2_grpc
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 UPKEEP_S: Final = 2.0  # also the time that a restarted worker has to send the last events of its previous run
+LOST_AFTER_S: Final = 4 * REPORT_RUNNING_S
 REMOVE_EVERY_S: Final = 60.0
 REMOVE_PAUSE_S: Final = 0.05  # lets other writers in
 READ_TIMEOUT_S: Final = 60.0
@@ -43,6 +44,7 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
         self._config, self._view, self._leadership, self._keep_s = config, view, leadership, keep_days * DAY_S
         self._reads = asyncio.Semaphore(MAX_READS)
         self._writing = asyncio.Lock()
+        self._reachable_since = time.time()  # an earlier silence is not the gateways' doing
 
     async def AddRecords(self, request: wire.AddRecordsRequest, context: Context) -> wire.AddRecordsResponse:
         self._leadership.check()
@@ -51,7 +53,7 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
         from roost.coordinator.database import entries, record_reads, record_writes  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
 
         _check_batches(request)
-        names = {record.model for batch in request.batches for record in batch.requests}
+        names = {record.model for batch in request.batches for record in (*batch.requests, *batch.running)}
         models, known = {name: self._view.resolve_alias(name) for name in names}, self._view.catalogue() if names else {}
         listed = {name for name in names if models[name] in known}
 
@@ -122,7 +124,7 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
             return await self._config.transact(query, timeout_s=READ_TIMEOUT_S)
 
     async def run(self) -> None:
-        """Record the unloads of workers that were lost, and remove old records, until cancelled."""
+        """Record what lost workers and gateways have left open, and remove old records, until cancelled."""
         if self._config.optional_database is None:
             return
         from roost.coordinator.database.record_writes import record_lost, record_returned, remove_old  # noqa: PLC0415
@@ -136,6 +138,7 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
             # A worker's epoch is its start, by which its previous run was over.
             lost_at = {name: now if run[1] else run[0] / 1e9 for name, run in runs.items() if handled.get(name) != run}
             with suppress(DatabaseUnavailable):  # ClusterConfig logs that
+                await self._count_lost_requests()
                 if self._leadership.is_leading and lost_at:
                     started_at = {name: at for name, at in lost_at.items() if not runs[name][1]}
                     await transact(partial(record_returned, started_at=started_at), writes=True)
@@ -146,12 +149,24 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
                         await asyncio.sleep(REMOVE_PAUSE_S)
                     remove_at = now + min(REMOVE_EVERY_S, self._keep_s)
 
+    async def _count_lost_requests(self) -> None:
+        """Record the running requests of gateways that have fallen silent. Raises DatabaseUnavailable."""
+        from roost.coordinator.database.running_records import count_silent, silent_since  # noqa: PLC0415
+
+        now = time.time()
+        if not self._leadership.is_leading or self._config.problem:
+            self._reachable_since = now
+        before = now - LOST_AFTER_S
+        if self._reachable_since < before and await self._config.transact(partial(silent_since, before=before)):
+            async with self._writing:
+                await self._config.transact(partial(count_silent, before=before, now=now), writes=True)
+
 
 def _check_batches(request: wire.AddRecordsRequest) -> None:
     """Raise InvalidField for a batch without an identity, and NotAllowed if a worker sends anything but its own events."""
     identity = caller.get()
     is_worker = identity is not None and identity.role is Role.WORKER
-    if is_worker and (request.HasField("totals_since") or any(batch.requests for batch in request.batches)):
+    if is_worker and (request.HasField("totals_since") or any(batch.requests or batch.running for batch in request.batches)):
         raise NotAllowed(str(identity), "add or read the records of requests")
     for batch in request.batches:
         if not (0 < len(batch.source) <= 64 and batch.source.isprintable() and 0 < batch.sequence < 2**63):

@@ -22,6 +22,7 @@ from roost.cluster.names import check_model_name, check_request_id, nearest_name
 from roost.cluster.redaction import without_secrets
 from roost.coordinator.admin.config import POLL_S, ClusterConfig
 from roost.coordinator.admin.editor import INSPECT_S, INSPECTORS, ConfigEditor
+from roost.coordinator.admin.stored import kept_revocations
 from roost.coordinator.admin.subscribers import GATEWAY, WORKER
 from roost.coordinator.admin.uploads import Uploads
 from roost.service.auth.callers import caller
@@ -242,13 +243,23 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         with self._temporary_file() as file:
             async for piece in Incoming(request_iterator, lambda message: message.piece):
                 await asyncio.to_thread(file.write, piece)
-            count = await self._config.restore(file)
-        return wire.RestoreResponse(entries=count, warnings=await self._editor.settle())
+            restored = await self._config.restore(file)
+        warnings, removed = await self._settle()
+        warnings = [*kept_revocations([*restored.revoked_keys, *removed]), *warnings]
+        return wire.RestoreResponse(entries=restored.entries - len(removed), warnings=warnings)
 
     async def AcceptDatabase(self, request: wire.AcceptDatabaseRequest, context: Context) -> wire.AcceptDatabaseResponse:
         self._check_leads()
         await self._config.accept()
-        return wire.AcceptDatabaseResponse(entries=len(self._config.stored.entries), warnings=await self._editor.settle())
+        warnings, removed = await self._settle()
+        return wire.AcceptDatabaseResponse(entries=len(self._config.stored.entries), warnings=[*kept_revocations(removed), *warnings])
+
+    async def _settle(self) -> tuple[list[str], list[str]]:
+        """Wait until the cluster has the new database. Return warnings, and the keys that gateways have had removed from it."""
+        warnings, removed = await self._editor.settle(), []
+        with suppress(DatabaseUnavailable):  # the gateways refuse those keys meanwhile
+            removed = await self._config.remove_revoked_keys()
+        return (await self._editor.settle() if removed else warnings), removed
 
     @contextmanager
     def _temporary_file(self) -> Iterator[IO[bytes]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -10,6 +10,7 @@ from roost.cluster.config_entries import GROUP, TENANT, ConfigEntry, check_kind
 from roost.cluster.errors import InvalidField
 from roost.cluster.lineage import Lineage
 from roost.service.auth.tenants import Tenants
+from roost.service.catalogue_file import truncate_names
 
 EntryId = tuple[str, str]  # kind and name
 
@@ -44,3 +45,8 @@ def check_readable(entry: ConfigEntry) -> None:
         raise InvalidField("models", "must be a list of names")
     if entry.kind == TENANT:
         Tenants(None).distribute({entry.name: settings})
+
+
+def kept_revocations(names: Sequence[str]) -> list[str]:
+    """Return the sentence for the keys that a restored database had, but that stay revoked; none without such keys."""
+    return [f"These keys were revoked later, and stay revoked: {', '.join(truncate_names(sorted(names)))}."] if names else []

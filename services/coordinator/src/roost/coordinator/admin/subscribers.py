@@ -57,6 +57,7 @@ class ConfigSubscriber:
     changes: Mapping[str, ModelChange] = field(default_factory=dict)  # by model
     digests: Mapping[str, str] = field(default_factory=dict)  # of those changes' entries that are in its own file
     turns: set[str] = field(default_factory=set)  # the models for which it has a turn, but still reports waiting
+    revoked_keys: frozenset[bytes] = frozenset()  # as in ConfigReceipt
     left_at: float | None = None
     outbox: list[WatchConfigResponse] = field(default_factory=list)
     answers: dict[int, asyncio.Future[WorkerAnswer]] = field(default_factory=dict)
@@ -74,6 +75,7 @@ class Subscribers:
         self._changing: set[ConfigSubscriber] = set()  # the connected workers that have changes
         self._withdrawn = WithdrawnEntries(self._give_turn)
         self.has_new_gateway = asyncio.Event()
+        self.has_revoked_keys = asyncio.Event()
         self._serial = 0
         self._lineage = Lineage()
         self._reconnected_by = 0.0
@@ -226,6 +228,7 @@ class Subscribers:
                         self._set_changes(subscriber, message.receipt.changes)
                         for older in [each for each in sent if each < serial]:
                             del sent[older]
+                        self._set_revoked_keys(subscriber, message.receipt.revoked_keys)
                         self._send_deferred(subscriber)
                         self._wake()
                 sending.cancel()
@@ -233,6 +236,12 @@ class Subscribers:
             subscriber.left_at = time.monotonic()
             self._set_changes(subscriber, ())
             self._wake()
+
+    def _set_revoked_keys(self, subscriber: ConfigSubscriber, digests: Sequence[bytes]) -> None:
+        if subscriber.hello.role == GATEWAY:
+            subscriber.revoked_keys = frozenset(digests)
+            if digests:
+                self.has_revoked_keys.set()
 
     def _send_deferred(self, subscriber: ConfigSubscriber) -> None:
         if subscriber.hello.role == WORKER and (queries := self._deferred.pop(subscriber.hello.name, ())):

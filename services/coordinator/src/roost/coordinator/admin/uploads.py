@@ -168,7 +168,7 @@ class Uploads:
         """Return a warning if any of these models lacks its upload. Blocks."""
         if not (missing := self.listed(models).missing):
             return []
-        fix = "Upload each again with `roost models set NAME source=FILE`, or restore a backup that was made with --uploads."
+        fix = "Upload each again with `roost models set NAME source=FILE`, or restore a backup that has its FILE.uploads folder beside it."
         return [f"The coordinator lacks the uploaded files of {', '.join(truncate_names(sorted(missing)))}. {fix}"]
 
     def release(self, dropped: ConfigEntry | None, models: Iterable[ConfigEntry]) -> list[str]:

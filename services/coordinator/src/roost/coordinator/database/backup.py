@@ -10,7 +10,7 @@ import gzip
 import json
 import zlib
 from collections.abc import Iterator, Sequence
-from typing import IO, Any, Final
+from typing import IO, Any, Final, NamedTuple
 
 from sqlalchemy import Connection, Table, func, select
 from sqlalchemy.exc import DataError, IntegrityError
@@ -18,10 +18,11 @@ from sqlalchemy.exc import DataError, IntegrityError
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.lineage import Lineage
-from roost.coordinator.admin.stored import check_readable
+from roost.coordinator.admin.stored import Stored, check_readable
 from roost.coordinator.admin.validation import MAX_ROLE_BYTES
-from roost.coordinator.database.entries import read_lineage, take_place_of
+from roost.coordinator.database.entries import read, read_lineage, take_place_of
 from roost.coordinator.database.migrations import LATEST
+from roost.coordinator.database.revocations import revoke_again, revoked_digests
 from roost.coordinator.database.schema import ENTRIES, GATEWAYS, META, SOURCES, TABLES, VERSION, NewerSchema
 
 FORMAT: Final = "roost-backup"
@@ -32,6 +33,13 @@ MAX_LINE_VALUES: Final = 5_000_000
 MAX_REVISION: Final = 2**53
 _DATA: Final = {table.name: table for table in TABLES.sorted_tables if table not in (META, GATEWAYS)}
 _NOT_WHOLE: Final = (OSError, EOFError, zlib.error, ValueError, LookupError, TypeError, OverflowError, RecursionError, StopIteration)
+
+
+class Restored(NamedTuple):
+    """The number of entries after a restore, and the names of the backup's keys that were left out."""
+
+    entries: int
+    revoked_keys: list[str]
 
 
 def back_up(connection: Connection, file: IO[bytes]) -> None:
@@ -49,16 +57,19 @@ def back_up(connection: Connection, file: IO[bytes]) -> None:
         lines.write(json.dumps({"end": True}) + "\n")
 
 
-def restore(connection: Connection, file: IO[bytes], in_place_of: Sequence[Lineage] = ()) -> int:
-    """Replace all tables with a backup's, and return the number of entries. Raises InvalidField.
+def restore(connection: Connection, file: IO[bytes], in_place_of: Sequence[Lineage] = (), known: Stored | None = None) -> Restored:
+    """Replace all tables with a backup's, except for the keys that have been revoked since. Raises InvalidField.
 
-    The result replaces the present database, the backup's and those `in_place_of`.
+    The result replaces the present database, the backup's and those `in_place_of`. `known` is the last that was read of the present one,
+    which may be damaged or gone by now.
     """
     try:
         file.seek(0)
         parts = _parts(file)
         source = _read_header(next(parts))
         others = (source, *in_place_of)
+        earlier = [read(connection, known, locks=True), *([] if known is None else [known])]
+        revoked = revoked_digests(connection)
         take_place_of(connection, others)
         if connection.dialect.name == "postgresql":  # every write of records starts there, and would else deadlock with the restore
             connection.exec_driver_sql(f"LOCK TABLE {SOURCES.name} IN EXCLUSIVE MODE")
@@ -80,7 +91,8 @@ def restore(connection: Connection, file: IO[bytes], in_place_of: Sequence[Linea
         raise InvalidField(
             "backup", f"is not a whole backup of `roost database backup`, so nothing was changed ({error!s:.100})"
         ) from error
-    return connection.execute(select(func.count()).select_from(ENTRIES)).scalar_one()
+    names = revoke_again(connection, revoked, source.identity, earlier)
+    return Restored(connection.execute(select(func.count()).select_from(ENTRIES)).scalar_one(), names)
 
 
 def _parts(file: IO[bytes]) -> Iterator[Any]:

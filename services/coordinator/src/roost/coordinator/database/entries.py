@@ -9,11 +9,12 @@ from dataclasses import replace
 
 from sqlalchemy import Connection, select
 
-from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.config_entries import KEY, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.lineage import Lineage
 from roost.cluster.values import attributes
 from roost.coordinator.admin.stored import EntryId, Stored, check_readable
+from roost.coordinator.database import revocations
 from roost.coordinator.database.migrations import new_identity
 from roost.coordinator.database.schema import ENTRIES, META, VERSION, NewerSchema
 
@@ -48,6 +49,8 @@ def write(connection: Connection, known: Stored | None, which: EntryId, decide: 
     entry, lineage = decide(before), before.lineage._replace(revision=before.revision + 1)
     entries = {other: each for other, each in before.entries.items() if other != which}
     connection.execute(ENTRIES.delete().where(ENTRIES.c.kind == which[0], ENTRIES.c.name == which[1]))
+    if entry is None and which[0] == KEY and which in before.entries:
+        revocations.remember(connection, before.entries[which])
     if entry is not None:
         entries[which] = entry = replace(entry, revision=lineage.revision)
         connection.execute(ENTRIES.insert(), attributes(entry, *ENTRIES.columns.keys()))

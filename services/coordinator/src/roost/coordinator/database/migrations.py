@@ -13,7 +13,18 @@ from typing import Any, Final
 from sqlalchemy import Column, Connection, inspect, select
 from sqlalchemy.schema import CreateColumn
 
-from roost.coordinator.database.schema import BACKGROUND_COUNTS, GATEWAYS, META, REQUESTS, TABLES, USAGE, VERSION, NewerSchema
+from roost.coordinator.database.schema import (
+    BACKGROUND_COUNTS,
+    GATEWAYS,
+    META,
+    REQUESTS,
+    REVOKED_KEYS,
+    RUNNING,
+    TABLES,
+    USAGE,
+    VERSION,
+    NewerSchema,
+)
 
 
 def new_identity() -> str:
@@ -41,7 +52,14 @@ def _add_error(connection: Connection) -> None:
 
 
 # 1 is the tables of release 0.2.0.
-STEPS: Final[dict[int, Callable[[Connection], None]]] = {2: _add_identity, 3: GATEWAYS.create, 4: _add_background, 5: _add_error}
+STEPS: Final[dict[int, Callable[[Connection], None]]] = {
+    2: _add_identity,
+    3: GATEWAYS.create,
+    4: _add_background,
+    5: _add_error,
+    6: REVOKED_KEYS.create,
+    7: RUNNING.create,
+}
 LATEST: Final = max(STEPS)
 
 

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import math
 import random
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 from google.protobuf.message import Message
 from sqlalchemy import Connection, Table, Text, select
-from sqlalchemy.dialects import postgresql, sqlite
 
-from roost.coordinator.database.schema import COUNTS, KEY_TOKENS, MODEL_EVENTS, REQUESTS, SOURCES, USAGE
+from roost.coordinator.database.running_records import forget
+from roost.coordinator.database.schema import KEY_TOKENS, MODEL_EVENTS, REQUESTS, RUNNING, SOURCES
+from roost.coordinator.database.totals import Row, add_totals, insert_into
 from roost.service.errors import MAX_TEXT_BYTES
-from roost.service.records.queries import GROUPS, NOT_FAILED, periods_of, periods_of_start
+from roost.service.records.queries import periods_of
 from roost.service.times import DAY_S
 from roost.v1.records_pb2 import ModelEvent, RecordBatch
 
@@ -24,33 +23,34 @@ MAX_NUMBER: Final = 2**40  # sums of millions still fit a column
 REMOVED_AT_ONCE: Final = 5000  # keeps a transaction short
 SOURCES_KEPT_S: Final = 400 * DAY_S  # a spool that is older may count twice
 
-Row = dict[str, Any]
-
 
 def store(connection: Connection, batches: Iterable[RecordBatch], now: float, model_of: Callable[[str, str], str]) -> None:
     """Store the batches that are new. `model_of` gets a request's model and worker, and returns the model to count it for."""
     requests: list[Row] = []
     events: list[Row] = []
+    running: dict[int, Row | None] = {}  # the last report of each request, or None once it has ended
     for batch in batches:
         if _is_new(connection, batch, now):
             requests += _rows(REQUESTS, batch.requests, now)
             events += _rows(MODEL_EVENTS, batch.events, now)
-    for request in requests:
+            running.update(zip([each.run_id for each in batch.running], _rows(REQUESTS, batch.running, now), strict=True))
+            running.update((each.run_id, None) for each in batch.requests if each.run_id)
+    reports = [{**row, "run_id": run_id, "seen_at": now, "is_counted": False} for run_id, row in running.items() if row is not None]
+    for request in (*requests, *reports):
         request["model"] = model_of(request["model"], request["worker"])
+    forget(connection, list(running), now)
+    if reports:
+        connection.execute(RUNNING.insert(), reports)
     if requests:
         connection.execute(REQUESTS.insert(), requests)
-        _add_totals(connection, requests, now)
+        add_totals(connection, requests, now)
     if events:
         connection.execute(MODEL_EVENTS.insert(), events)
 
 
-def _insert(connection: Connection, table: Table) -> postgresql.Insert | sqlite.Insert:
-    return sqlite.insert(table) if connection.dialect.name == "sqlite" else postgresql.insert(table)
-
-
 def _is_new(connection: Connection, batch: RecordBatch, now: float) -> bool:
     seen = {"sequence": batch.sequence, "seen_at": now}
-    insert = _insert(connection, SOURCES).values(source=batch.source, **seen)
+    insert = insert_into(connection, SOURCES).values(source=batch.source, **seen)
     advance = insert.on_conflict_do_update(index_elements=["source"], set_=seen, where=SOURCES.c.sequence < batch.sequence)
     return connection.execute(advance, execution_options={"preserve_rowcount": True}).rowcount > 0  # RETURNING needs SQLite 3.35
 
@@ -73,34 +73,6 @@ def _rows(table: Table, records: Iterable[Message], now: float) -> list[Row]:
             row["at"] = now
         rows.append(row)
     return rows
-
-
-def _add_totals(connection: Connection, requests: Iterable[Row], now: float) -> None:
-    groups: defaultdict[tuple[str, ...], list[Row]] = defaultdict(list)
-    for row in requests:
-        day, _ = periods_of_start(row["at"], row["queued_s"], row["load_s"])
-        groups[day, row["key"], row["tenant"], row["model"]].append(row)
-    totals, tokens = [], Counter[tuple[str, str]]()
-    for group, rows in sorted(groups.items()):  # one order of locks for all coordinators
-        total: Row = dict(zip(GROUPS, group, strict=True), requests=len(rows), estimated=sum([row["is_estimate"] for row in rows]))
-        total["failed"] = sum([row["outcome"] not in NOT_FAILED for row in rows])
-        total["busy_s"] = math.fsum([row["prefill_s"] + row["decode_s"] for row in rows])
-        total |= {name: sum([row[name] for row in rows]) for name in ("prompt_tokens", "cached_tokens", "output_tokens")}
-        background = [row["prompt_tokens"] + row["output_tokens"] for row in rows if row["is_background"]]
-        total["background"], total["background_tokens"] = len(background), sum(background)
-        totals.append(total)
-        for period in (total["day"], total["day"][:7]) if total["key"] else ():
-            tokens[period, total["key"]] += total["prompt_tokens"] + total["output_tokens"]
-    _add(connection, USAGE, totals, (*COUNTS, "busy_s"))
-    by_key = [{"period": period, "key": key, "tokens": count, "changed_at": now} for (period, key), count in sorted(tokens.items())]
-    _add(connection, KEY_TOKENS, by_key, ("tokens",), changed_at=now)
-
-
-def _add(connection: Connection, table: Table, rows: Sequence[Row], summed: Iterable[str], **replaced: float) -> None:
-    if rows:
-        insert = _insert(connection, table)
-        sums = {name: table.c[name] + insert.excluded[name] for name in summed}
-        connection.execute(insert.on_conflict_do_update(index_elements=list(table.primary_key), set_={**sums, **replaced}), rows)
 
 
 def record_lost(connection: Connection, lost_at: Mapping[str, float]) -> None:
@@ -145,5 +117,6 @@ def remove_old(connection: Connection, before: float, now: float) -> bool:
         has_more |= last is not None
     if not has_more:
         connection.execute(KEY_TOKENS.delete().where(KEY_TOKENS.c.period < periods_of(now - DAY_S)[1]))
+        connection.execute(RUNNING.delete().where(RUNNING.c.is_counted, RUNNING.c.seen_at < now - SOURCES_KEPT_S))
         connection.execute(SOURCES.delete().where(SOURCES.c.seen_at < now - SOURCES_KEPT_S))
     return has_more

@@ -35,6 +35,7 @@ ENTRIES: Final = Table(
     Column("updated_at", Double, nullable=False),
     Column("updated_by", Text, nullable=False),
 )
+REVOKED_KEYS: Final = Table("roost_revoked_keys", TABLES, Column("digest", Text, primary_key=True))
 
 _FIRST_COUNTS: Final = ("requests", "failed", "estimated", "prompt_tokens", "cached_tokens", "output_tokens")
 BACKGROUND_COUNTS: Final = ("background", "background_tokens")
@@ -52,15 +53,21 @@ def _log(name: str, *parts: Column[Any] | Index) -> Table:
     return Table(name, TABLES, *order, *parts, sqlite_with_rowid=False)
 
 
+def _request_columns() -> list[Column[Any]]:
+    return [
+        *_columns(Text, "request_id", "key", "tenant", "route", "asked_model", "model", "worker", "outcome"),
+        *_columns(BigInteger, "prompt_tokens", "cached_tokens", "output_tokens"),
+        *_columns(Boolean, "is_estimate"),
+        *_columns(Double, "queued_s", "load_s", "prefill_s", "decode_s"),
+        Column("is_background", Boolean, nullable=False, server_default=false()),
+        Column("error", Text, nullable=False, server_default=""),
+    ]
+
+
 # These two have the fields of RecordedRequest and ModelEvent.
 REQUESTS: Final = _log(
     "roost_requests",
-    *_columns(Text, "request_id", "key", "tenant", "route", "asked_model", "model", "worker", "outcome"),
-    *_columns(BigInteger, "prompt_tokens", "cached_tokens", "output_tokens"),
-    *_columns(Boolean, "is_estimate"),
-    *_columns(Double, "queued_s", "load_s", "prefill_s", "decode_s"),
-    Column("is_background", Boolean, nullable=False, server_default=false()),
-    Column("error", Text, nullable=False, server_default=""),
+    *_request_columns(),
     # The last columns answer a further filter without reading the records, which lie scattered.
     Index("roost_requests_by_key", "key", "at", "serial", "model", "tenant", *_FILTERED),
     Index("roost_requests_by_tenant", "tenant", "at", "serial", "model", "key", *_FILTERED),
@@ -77,6 +84,17 @@ MODEL_EVENTS: Final = _log(
     *_columns(BigInteger, "size_bytes", "max_parallel", "worker_slots"),
     Index("roost_model_events_by_model", "model", "at"),
     Index("roost_model_events_by_worker", "worker", "model", "at"),
+)
+# The last report of each request that has no record of its own yet. With `is_counted`, it is in REQUESTS and the totals.
+RUNNING: Final = Table(
+    "roost_running",
+    TABLES,
+    *_columns(BigInteger, "run_id", primary_key=True),
+    *_columns(Double, "seen_at", "at"),
+    *_columns(BigInteger, "serial"),
+    *_columns(Boolean, "is_counted"),
+    *_request_columns(),
+    Index("roost_running_by_age", "is_counted", "seen_at"),
 )
 # The daily totals, which are never removed.
 USAGE: Final = Table(

@@ -47,7 +47,7 @@ class HttpEndpoint:
         writer = _ReplyWriter(send, request_id_of(scope))
         task, callbacks = asyncio.current_task(), scope[DISCONNECT_CALLBACKS]
         assert task is not None  # noqa: S101  # called by the server's task
-        cancel, runs, result = task.cancel, CallRuns(), ""
+        cancel, runs, result = task.cancel, CallRuns(scope["path"]), ""
         outside = runs_of_call.set(runs)
         try:
             with ExitStack() as reservations:

@@ -45,6 +45,7 @@ class Meter:
         "_load_s",
         "_lost_s",
         "_prefill_at",
+        "_prompt_tokens",
         "_since",
         "_stopped_s",
         "completed",
@@ -61,6 +62,7 @@ class Meter:
         self._is_loading = self._is_running = False
         self._is_confirmed = False  # by the worker, which reports on a forwarded request only after a second
         self._body = b""  # the start of a response that is not streamed
+        self._prompt_tokens = 0  # an estimate, once one was needed
         self.completed: Completed | None = None
 
     def add(self, event: object, now: float) -> None:
@@ -113,6 +115,14 @@ class Meter:
         ran_s = now - self._since
         return ran_s if self._is_running and ran_s >= MIN_WORK_S and (self._is_confirmed or ran_s < MIN_SILENCE_S) else 0.0
 
+    def _estimate(self, prompt: Input | Forward) -> int:
+        self._prompt_tokens = self._prompt_tokens or estimates.prompt_tokens(prompt)
+        return self._prompt_tokens
+
+    def end(self) -> None:
+        """Free the response's body."""
+        self._body = b""
+
     def used(  # noqa: PLR0913 - independent facts of the generation
         self,
         prompt: Input | Forward,
@@ -125,11 +135,11 @@ class Meter:
         max_tokens: int = 0,
         is_held: bool = False,
     ) -> Used:
-        """Sum up a generation that has sent `tokens`, the first of them after `first_token_s` (-1.0 if none). Call it once.
+        """Sum up a generation that has sent `tokens`, the first of them after `first_token_s` (-1.0 if none).
 
         `is_held`: the worker may hold back the output of a stream.
         """
-        total_s, body, self._body = now - self._began_at, self._body, b""
+        total_s, body = now - self._began_at, self._body
         head_s, decode_s = (first_token_s, total_s - first_token_s) if first_token_s >= 0 else (total_s, 0.0)
         if (done := self.completed) is not None:
             if not done.resumes:
@@ -138,7 +148,7 @@ class Meter:
             prefill_s, load_s = min(done.timings.prefill_s, head_s), self._load_s + done.timings.load_s
             counts, is_estimate = (done.usage.prompt_tokens, done.usage.cached_tokens, done.usage.completion_tokens), False
             if not has_failed and (done.usage.is_estimate or not counts[0]):  # older workers do not mark a missing count
-                counts = counts[0] or estimates.prompt_tokens(prompt), counts[1], counts[2] or estimates.tokens_in_response(prompt, body)
+                counts = counts[0] or self._estimate(prompt), counts[1], counts[2] or estimates.tokens_in_response(prompt, body)
                 is_estimate = counts[0] > 0
         else:
             head_s = min(head_s, self._decode_at - self._began_at)
@@ -150,11 +160,11 @@ class Meter:
             counts = 0, 0, 0
             if tokens or ran_s or was_cut:
                 output_tokens = tokens or estimates.unseen_tokens(prompt, ran_s, tokens_per_s, max_tokens, is_held=is_held)
-                counts = estimates.prompt_tokens(prompt), 0, output_tokens
+                counts = self._estimate(prompt), 0, output_tokens
             is_estimate = any(counts)
         if self._stopped_s:
             lost_tokens = estimates.unseen_tokens(prompt, self._stopped_s, tokens_per_s, max_tokens, is_held=True)
-            counts, is_estimate = (counts[0] or estimates.prompt_tokens(prompt), counts[1], counts[2] + lost_tokens), True
+            counts, is_estimate = (counts[0] or self._estimate(prompt), counts[1], counts[2] + lost_tokens), True
         load_s = min(load_s, head_s - prefill_s)
         return Used(*counts, is_estimate, head_s - prefill_s - load_s, load_s, prefill_s, decode_s)
 

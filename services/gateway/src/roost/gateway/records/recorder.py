@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 from prometheus_client import CollectorRegistry, Counter
@@ -22,7 +24,7 @@ from roost.service.auth.callers import Caller
 from roost.service.auth.tenants import OTHERS
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
 from roost.service.records.queries import GAVE_UP, holder_of
-from roost.service.records.sender import RecordSender
+from roost.service.records.sender import TICK_S, RecordSender
 from roost.service.telemetry.labels import BoundedLabels, cache_children
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
@@ -33,8 +35,18 @@ REFRESH_S: Final = 60.0  # of all totals, which a restore of the database may ha
 FIRST_ANSWER_S: Final = 1.0  # requests with a quota wait for the coordinator's totals until this long after the first question
 SAVED_ANSWER_S: Final = 0.2  # the same, if the gateway has started with saved totals
 START_NEWS_S: Final = 0.05  # a request may just have got the slot of the one that spent the quota; its worker reports that in this time
+BACKLOG_REPORT_S: Final = 10.0  # between reports of running requests while no coordinator takes them
+MAX_REPORT_SHARE: Final = 0.25  # of the spool; the rest is kept for the records of finished requests
 
 T = TypeVar("T")
+
+
+@dataclass(eq=False, slots=True)
+class RunningMark:
+    """What ties a request's record to the reports of it while it ran. `run_id` is 0 until the first, which also fixes `at`."""
+
+    run_id: int = 0
+    at: float = 0.0
 
 
 class EndedRun(NamedTuple):
@@ -54,6 +66,7 @@ class EndedRun(NamedTuple):
     error: str = ""
     known_model: str = ""  # without any alias; empty for a name that the caller may have made up
     is_prefill_seen: bool = True  # or `used.prefill_s` includes the decoding
+    mark: RunningMark | None = None
 
 
 def joined_run(runs: Sequence[EndedRun]) -> EndedRun:
@@ -72,6 +85,11 @@ class CallRuns(list[EndedRun]):
     """The generations of one request that have ended. `has_ttft`: one of its generations has had a token."""
 
     has_ttft = False
+
+    def __init__(self, route: str = "") -> None:
+        super().__init__()
+        self.route = route
+        self.mark = RunningMark()
 
 
 runs_of_call: ContextVar[CallRuns | None] = ContextVar("runs_of_call", default=None)
@@ -95,6 +113,7 @@ class RequestRecorder(RecordSender):
         self._totals = TokenTotals()
         self._saved: dict[Period, int] = {}
         self._as_of = self._refresh_at = 0.0
+        self._reported_at = 0.0
         self._has_asked = asyncio.Event()
         self._asked_at: float | None = None  # for the first totals
         self._queued: dict[str, dict[asyncio.Timeout, QuotaExceeded | None]] = {}  # by key: each waiting request, and what ends it
@@ -161,30 +180,30 @@ class RequestRecorder(RecordSender):
         keys = filter(None, map(self._keys.get, self._keys.with_quota))
         return [(key.caller.tenant, self._totals.used_share(key, time.time())) for key in keys]
 
+    @property
+    def takes_reports(self) -> bool:
+        """Whether running requests should be reported now."""
+        if not self._coordinators or self.spool.used_share > MAX_REPORT_SHARE:
+            return False
+        is_behind = len(self.spool.waiting) * TICK_S > BACKLOG_REPORT_S
+        return not is_behind or time.monotonic() - self._reported_at >= BACKLOG_REPORT_S
+
+    def report_running(self, run: EndedRun, mark: RunningMark, route: str) -> None:
+        """Write the record that a running request is to have if this gateway is lost before the next report."""
+        if not mark.run_id:
+            mark.run_id, mark.at = 1 + secrets.randbits(62), run.at
+        self._reported_at = time.monotonic()
+        self.batch().running.add(**_fields_of(run, route, ""))
+
     def record(self, run: EndedRun, route: str = "", request_id: str = "") -> None:
         """Write the record of a request."""
-        used = run.used
-        tenant = "" if run.caller is None else run.caller.tenant
-        record = self.batch().requests.add(
-            at=run.at,
-            request_id=_text(request_id or run.request_id),
-            key=holder_of(run.caller),
-            tenant=tenant,
-            route=_text(route or run.route),
-            asked_model=_text(run.asked_model),
-            model=_text(run.model),
-            worker=run.worker,
-            outcome=run.outcome,
-            is_background=run.is_background,
-            error=run.error,
-            **used._asdict(),
-        )
+        record = self.batch().requests.add(**_fields_of(run, route, request_id))
         if run.caller is not None:
             self._totals.add((record,))
             self._end_waits(record.key)
-        for kind, tokens in zip(("prompt", "cached", "output"), used, strict=False):
+        for kind, tokens in zip(("prompt", "cached", "output"), run.used, strict=False):
             if tokens:
-                self._tokens.labels(self._tenants.label_for(tenant or OTHERS), self._models.label_for(run.model), kind).inc(tokens)
+                self._tokens.labels(self._tenants.label_for(record.tenant or OTHERS), self._models.label_for(run.model), kind).inc(tokens)
 
     def new_request(self) -> AddRecordsRequest:
         if not self._keys.with_quota:
@@ -226,6 +245,27 @@ class RequestRecorder(RecordSender):
             replace_private(self._file, HEADER + content.SerializeToString())
         except OSError as error:  # the keys' snapshot fails too, with a warning
             get_logger().debug("key_totals_not_saved", why=str(error))
+
+
+def _fields_of(run: EndedRun, route: str, request_id: str) -> dict[str, Any]:
+    """Return the fields of a request's RecordedRequest."""
+    fields = {
+        "at": run.at,
+        "request_id": _text(request_id or run.request_id),
+        "key": holder_of(run.caller),
+        "tenant": "" if run.caller is None else run.caller.tenant,
+        "route": _text(route or run.route),
+        "asked_model": _text(run.asked_model),
+        "model": _text(run.model),
+        "worker": run.worker,
+        "outcome": run.outcome,
+        "is_background": run.is_background,
+        "error": run.error,
+        **run.used._asdict(),
+    }
+    if run.mark is not None and run.mark.run_id:
+        fields.update(run_id=run.mark.run_id, at=run.mark.at)
+    return fields
 
 
 def _by_period(response: AddRecordsResponse) -> dict[Period, int]:

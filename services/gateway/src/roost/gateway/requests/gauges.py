@@ -1,4 +1,4 @@
-"""Keep the gateway's gauges up to date, and create the series of new models and tenants before their first request."""
+"""Keep the gateway's gauges and its reports of running requests up to date, and create the series of new models and tenants."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.requests.generations import Generations
 from roost.service.auth.api_keys import KeyRing
+from roost.service.records.queries import REPORT_RUNNING_S
 from roost.service.telemetry.labels import OTHER
 from roost.service.telemetry.metrics import GAUGES_EVERY_S
 from roost.service.telemetry.queued import QueuedRequest, WaitPlace
@@ -21,7 +22,14 @@ async def update_gauges(metrics: GatewayMetrics, generations: Generations, keys:
     """Run until cancelled."""
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(_list_models(generations.model_limits.directory))
+        tasks.create_task(_report_running(generations))
         await _update(metrics, generations, keys, clock)
+
+
+async def _report_running(generations: Generations) -> None:
+    while True:
+        await asyncio.sleep(REPORT_RUNNING_S)
+        generations.reporter.report_running(generations.admission.running)
 
 
 async def _list_models(directory: ModelDirectory) -> None:

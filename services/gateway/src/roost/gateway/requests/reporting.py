@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from roost.client import (
@@ -19,10 +19,10 @@ from roost.gateway.http.errors import ApiError
 from roost.gateway.metrics import GatewayMetrics, is_failure
 from roost.gateway.records.estimates import OutputRates
 from roost.gateway.records.meter import after
-from roost.gateway.records.recorder import EndedRun, RequestRecorder, joined_run, runs_of_call
+from roost.gateway.records.recorder import EndedRun, RequestRecorder, RunningMark, joined_run, runs_of_call
 from roost.gateway.requests.request import ServedRequest
 from roost.service.auth.tenants import tenant_of_caller
-from roost.service.records.queries import GAVE_UP, NOT_FAILED
+from roost.service.records.queries import GATEWAY_LOST, GAVE_UP, NOT_FAILED, REPORT_RUNNING_S
 from roost.service.telemetry.labels import OTHER
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.tracing import Spans, trace_id
@@ -114,11 +114,27 @@ class RequestReporter:
     def _should_log(self) -> bool:
         return random.random() < self._log_share  # noqa: S311 - log sampling
 
-    def _end_run(self, served: ServedRequest, outcome: str) -> None:
-        request, meter, now = served.request, served.meter, self._clock()
-        if meter.completed is not None:
-            self._rates.record(served.model, meter.completed)
-        used = meter.used(
+    def report_running(self, running: Iterable[ServedRequest]) -> None:
+        """Report what each request has used so far, so that it counts even if this gateway is killed."""
+        if self.recorder is None or not self.recorder.takes_reports:
+            return
+        now = self._clock()
+        calls: dict[RunningMark, list[ServedRequest]] = {}
+        for served in running:
+            calls.setdefault(served.mark, []).append(served)
+        for mark, parts in calls.items():
+            if not mark.run_id and now - parts[0].began_at < REPORT_RUNNING_S:
+                continue
+            ended = parts[0].runs_of_call
+            run = joined_run([*(self._run_of(each, "cancelled", now) for each in parts), *(ended or ())])
+            if mark.run_id or run.used.prompt_tokens or run.used.output_tokens:
+                lost = run._replace(outcome=GATEWAY_LOST, error="", mark=mark)
+                self.recorder.report_running(lost, mark, "" if ended is None else ended.route)
+
+    def _run_of(self, served: ServedRequest, outcome: str, now: float) -> EndedRun:
+        """Describe a generation as if it ended now."""
+        request = served.request
+        used = served.meter.used(
             request.prompt,
             served.tokens,
             served.first_token_s,
@@ -132,12 +148,7 @@ class RequestReporter:
         for replaced in served.replaces:
             at, used = min(at, replaced.at), after(replaced.used, used, is_ok=outcome == "ok")
         has_ended_prefill = used.decode_s > 0 or (outcome == "ok" and used.output_tokens <= 1)
-        is_prefill_seen = has_ended_prefill or (served.first_token_s >= 0 and not served.is_whole)
-        if outcome == "ok" and served.tokens and served.is_whole and is_prefill_seen:
-            self._record_ttft(served, used.queued_s + used.load_s + used.prefill_s)
-        elif outcome in _UNANSWERED and served.ttft_s < 0:
-            self._record_ttft(served, now - served.began_at, is_answered=False)
-        run = EndedRun(
+        return EndedRun(
             at,
             served.caller,
             request.request_id,
@@ -150,8 +161,20 @@ class RequestReporter:
             served.is_background,
             served.error,
             self.listed_name(served.model) or (served.model if served.worker_id else ""),
-            is_prefill_seen,
+            is_prefill_seen=has_ended_prefill or (served.first_token_s >= 0 and not served.is_whole),
+            mark=served.mark,
         )
+
+    def _end_run(self, served: ServedRequest, outcome: str) -> None:
+        meter, now = served.meter, self._clock()
+        if meter.completed is not None:
+            self._rates.record(served.model, meter.completed)
+        run = self._run_of(served, outcome, now)
+        meter.end()
+        if outcome == "ok" and served.tokens and served.is_whole and run.is_prefill_seen:
+            self._record_ttft(served, run.used.queued_s + run.used.load_s + run.used.prefill_s)
+        elif outcome in _UNANSWERED and served.ttft_s < 0:
+            self._record_ttft(served, now - served.began_at, is_answered=False)
         if served.runs_of_call is None:
             self.record_call((run,))
         else:

@@ -25,7 +25,7 @@ from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.http.errors import ApiError, api_error_of_response, rpc_error_of
 from roost.gateway.metrics import Exemplar
 from roost.gateway.records.meter import Meter
-from roost.gateway.records.recorder import EndedRun, runs_of_call
+from roost.gateway.records.recorder import EndedRun, RunningMark, runs_of_call
 from roost.gateway.requests.inference_span import InferenceSpan, begin_inference_span
 from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk
@@ -109,6 +109,7 @@ class ServedRequest:
         self.phase = WAITING  # until the next token
         self._tokens_at_phase = 0
         self.runs_of_call = runs_of_call.get()
+        self.mark = RunningMark() if self.runs_of_call is None else self.runs_of_call.mark
         self.replaces: list[EndedRun] = []  # failed generations of the same HTTP request
         self.first_token_s = -1.0
         self.ttft_s = -1.0  # earlier than that if the response is not streamed

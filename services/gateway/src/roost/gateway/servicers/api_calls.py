@@ -68,7 +68,7 @@ class ApiCalls:
         http = HttpCall("POST", route, headers, b"", request_id, protocol, on_event=writer.observe)
         if not request.options.background:
             http.server_priority = request.options.priority
-        runs, result = CallRuns(), ""
+        runs, result = CallRuns(route), ""
         outside = runs_of_call.set(runs)
         try:
             with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()), translate_errors():
