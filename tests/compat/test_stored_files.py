@@ -38,6 +38,7 @@ NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME: the fixtures outlive thei
         ("35c4bdde/coordinator.jsonl", 7),
         ("564f949a/coordinator.jsonl", 4),
         ("564f949a/sidecar.jsonl", 0),
+        ("cf0d782a/coordinator.jsonl", 12),
     ],
 )
 def test_a_recording_replays_every_line_and_decision(stored, name, decisions):
