@@ -12,8 +12,8 @@ from time import monotonic, process_time
 from typing import Annotated, NamedTuple, NoReturn
 
 import typer
-from rich.table import Table
 
+from roost.cli.output.table import Table
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.typed_options import TypedCommand
 from roost.cluster.catalogue import ModelSpec
@@ -350,6 +350,7 @@ def _print(run: Run, cpu_s: float, *, is_json: bool, skew: Skew | None) -> None:
         print(json.dumps(_without_nan(report)))
         return
     console = console_for_stdout()
+    console.print(f"{summary.plane}, {summary.policy}, {len(run.ledger.workers)} workers, seed {summary.seed}")
     console.print(_table(run, summary))
     if skew is not None:
         console.print(f"Trace: {skew.models} models, the most popular has {skew.top_share:.0%}, CV of their shares {skew.cv:.2f}.")
@@ -363,9 +364,7 @@ def _print(run: Run, cpu_s: float, *, is_json: bool, skew: Skew | None) -> None:
 
 
 def _table(run: Run, summary: Summary) -> Table:
-    table = Table(title=f"{summary.plane}, {summary.policy}, {len(run.ledger.workers)} workers, seed {summary.seed}", show_header=False)
-    table.add_column("what")
-    table.add_column("value", justify="right")
+    table = Table(("MEASURE", "VALUE"), right=("VALUE",))
     table.add_row("requests", f"{summary.requests:,}")
     table.add_row("served", f"{summary.success_rate:.2%}")
     if run.totals["open"]:

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
+from roost.cli.output.table import Table
 from roost.cli.output.tables import (
-    ResponsiveTable,
     gpu_total_text,
     model_list,
     pools_table,
@@ -19,7 +18,6 @@ from roost.cli.output.tables import (
     size_text,
     tiers_table,
     waiting_lines,
-    without_columns,
 )
 from roost.client.results import ClusterState, ModelSnapshot
 from roost.cluster.names import printable
@@ -28,7 +26,7 @@ from roost.cluster.worker_state import Liveness
 
 def without_workers(rows: Table) -> Table:
     """Return a table without its WORKER column."""
-    return without_columns(rows, ("WORKER",))
+    return rows.without("WORKER")
 
 
 def why_not_serving(state: ClusterState) -> str:
@@ -54,13 +52,13 @@ def machine_view(state: ClusterState) -> Group:
         tables = [pools_table([worker])] if worker.state.pools else []
         if worker.state.stored:
             tables.append(tiers_table([worker]))
-        parts += [ResponsiveTable(without_workers(each.table), each.optional_columns) for each in tables]
+        parts += map(without_workers, tables)
     return Group(*parts, *waiting_lines(state, "Requests that wait"))
 
 
-def machine_models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
+def machine_models_table(models: Sequence[ModelSnapshot]) -> Table:
     """Build a table with one row per model, which says whether it is loaded, and why it fails."""
-    return ResponsiveTable(model_list(models, ("STATE",), lambda snapshot: [_state_text(snapshot)]), ("SIZE",))
+    return model_list(models, ("STATE",), lambda snapshot: [_state_text(snapshot)])
 
 
 def _state_text(snapshot: ModelSnapshot) -> str:

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import copy
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Final, TextIO
 
-from rich.box import SIMPLE_HEAD
-from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
-from rich.measure import Measurement
+from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.segment import Segment
-from rich.table import Table
 from rich.text import Text
 
+from roost.cli.output.table import UNLIMITED_WIDTH, Table
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, PlannedStep, WorkerSnapshot
 from roost.cluster.gpu_status import SKIPPED_FOR_LOST_GPU
 from roost.cluster.memory.pool_use import gpu_names
@@ -29,10 +25,6 @@ from roost.cluster.reach import REMEDY, UNREACHABLE, describe_address, status_of
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, WorkerState
 from roost.service.catalogue_file import truncate_names
 
-PIPED_WIDTH = 200  # wide enough that piped tables do not wrap
-
-_UNLIMITED_WIDTH: Final = 10_000
-_COLUMN_GAP: Final = 3  # characters between two columns
 _MAX_STORED_NAMES: Final = 8  # per list; a disk can hold thousands of models
 _STYLE_OF = {Liveness.LIVE: "green", Liveness.SUSPECT: "yellow", Liveness.DEAD: "red"}
 
@@ -52,8 +44,8 @@ class PipeSafeConsole(Console):
 
 
 def console_for(stream: TextIO) -> Console:
-    """Create a console on `stream`. A pipe gets a fixed large width, so that names do not wrap. Strings are never read as markup."""
-    return PipeSafeConsole(file=stream, width=None if stream.isatty() else PIPED_WIDTH, highlight=False, markup=False, emoji=False)
+    """Create a console on `stream`. In a pipe, a table is as wide as it needs. Strings are never read as markup."""
+    return PipeSafeConsole(file=stream, width=None if stream.isatty() else UNLIMITED_WIDTH, highlight=False, markup=False, emoji=False)
 
 
 def console_for_stdout() -> Console:
@@ -82,50 +74,9 @@ def gpu_total_text(state: ClusterState) -> str:
     return "" if measured is None else f" · GPU {measured:.0%}"
 
 
-def table(*columns: str, right: Sequence[str] = ()) -> Table:
-    new_table = Table(box=SIMPLE_HEAD, pad_edge=False)
-    for column in columns:
-        may_wrap = "MODELS" in column or column.endswith(" ON") or column in ("ENGINE", "STATE")
-        new_table.add_column(column, justify="right" if column in right else "left", overflow="fold", no_wrap=not may_wrap)
-    return new_table
-
-
-@dataclass(frozen=True, slots=True)
-class ResponsiveTable:
-    """A table that drops `optional_columns`, in order, until it fits the terminal, and lists the dropped ones.
-
-    By default, Rich would truncate every column instead.
-    """
-
-    table: Table
-    optional_columns: Sequence[str]
-
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        fitting, dropped = self.table, 0
-        while dropped < len(self.optional_columns) and _min_width(fitting, console, options) > options.max_width:
-            dropped += 1
-            fitting = without_columns(self.table, self.optional_columns[:dropped])
-        yield fitting
-        if dropped:
-            yield Text(f"hidden to fit {options.max_width} columns: {', '.join(self.optional_columns[:dropped])}", style="dim")
-
-
-def _min_width(new_table: Table, console: Console, options: ConsoleOptions) -> int:
-    """Return the table's minimum width in characters, if the columns that may wrap break only between words."""
-    unlimited = options.update(max_width=_UNLIMITED_WIDTH)
-    columns = 0
-    for column in new_table.columns:
-        sizes = [Measurement.get(console, unlimited, cell) for cell in (column.header, *column.cells)]
-        columns += max(size.maximum if column.no_wrap else size.minimum for size in sizes) + _COLUMN_GAP
-    return columns
-
-
-def without_columns(new_table: Table, headers: Sequence[str]) -> Table:
-    smaller = copy.copy(new_table)
-    smaller.columns = [
-        replace(column, _index=at) for at, column in enumerate(column for column in new_table.columns if column.header not in headers)
-    ]
-    return smaller
+def table(*columns: str, right: Sequence[str] = (), optional: Sequence[str] = ()) -> Table:
+    """Begin a table. A narrow terminal hides the `optional` columns, in this order."""
+    return Table(columns, right, optional)
 
 
 def queued_total(state: ClusterState) -> int:
@@ -199,7 +150,7 @@ def _liveness(worker: WorkerSnapshot) -> Text:
     return Text(text, style=_STYLE_OF[worker.liveness])
 
 
-def workers_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
+def workers_table(workers: Sequence[WorkerSnapshot]) -> Table:
     """Build a table with each worker's loaded models and queue. It has a GPU column only if a worker measures its GPUs."""
     gpu = ("GPU",) if any(worker.measured_gpu_utilization is not None for worker in workers) else ()
     numbers = ("AGE", "SLOTS", "QUEUE", "GPU")
@@ -217,7 +168,8 @@ def workers_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
             f"{size_text(state.memory_used_bytes)} / {size_text(state.memory_capacity_bytes)}{' shared' if state.shared_ram_id else ''}",
             Text(describe_address(state.address, state.reach) or "-"),
         )
-    return ResponsiveTable(new_table, ("AGE", "MEMORY", *gpu, "QUEUE"))
+    new_table.optional = ("AGE", "MEMORY", *gpu, "QUEUE")
+    return new_table
 
 
 def _unreachable_lines(workers: Sequence[WorkerSnapshot]) -> list[Text]:
@@ -226,7 +178,7 @@ def _unreachable_lines(workers: Sequence[WorkerSnapshot]) -> list[Text]:
     return [Text(line) for line in (*lines, f"To fix that, {REMEDY}.")] if lines else []
 
 
-def pools_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
+def pools_table(workers: Sequence[WorkerSnapshot]) -> Table:
     """Build a table of memory use on GPU workers. Each worker gets one row for its host RAM and one row per GPU."""
     numbers = ("USED", "BUDGET", "OTHERS", "UTIL")
     new_table = table("WORKER", "POOL", "DEVICE", *numbers, "MODELS", right=numbers)
@@ -240,16 +192,18 @@ def pools_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
                 percent_text(pool.utilization),
                 Text(", ".join(status.name + ("" if status.is_ready else " (loading)") for status, _ in residents) or "-"),
             )
-    return ResponsiveTable(new_table, ("DEVICE", "OTHERS", "UTIL"))
+    new_table.optional = ("DEVICE", "OTHERS", "UTIL")
+    return new_table
 
 
-def tiers_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
+def tiers_table(workers: Sequence[WorkerSnapshot]) -> Table:
     """Build a table of the workers' models, with one row per storage tier (such as on disk or downloading) that has any."""
     new_table = table("WORKER", "TIER", "SIZE", "MODELS", right=("SIZE",))
     for worker in workers:
         for use in worker.tiers:
             new_table.add_row(Text(worker.state.node_id), use.label, size_text(use.size_bytes), Text(stored_text(use.models)))
-    return ResponsiveTable(new_table, ("SIZE",))
+    new_table.optional = ("SIZE",)
+    return new_table
 
 
 def state_view(state: ClusterState) -> Group:
@@ -274,7 +228,7 @@ def _waiting_line(label: str, counts: dict[str, int]) -> list[Text]:
     return [Text(f"{label}: {', '.join(truncate_names(waiting))}")] if waiting else []
 
 
-def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
+def models_table(models: Sequence[ModelSnapshot]) -> Table:
     """Build a table with one row per model. It lists the workers that have a model, and those on which it fails."""
     fails = ("FAILS ON",) if any(snapshot.passed_over for snapshot in models) else ()
 
@@ -285,7 +239,7 @@ def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
             cells.append("; ".join(map(backoff_text, snapshot.passed_over)))
         return cells
 
-    return ResponsiveTable(model_list(models, ("READY ON", "LOADING ON", *fails), workers_of), ("SIZE", "LOADING ON"))
+    return model_list(models, ("READY ON", "LOADING ON", *fails), workers_of)
 
 
 def listed_bytes(snapshot: ModelSnapshot) -> int:
@@ -295,7 +249,7 @@ def listed_bytes(snapshot: ModelSnapshot) -> int:
 
 def model_list(models: Sequence[ModelSnapshot], columns: Sequence[str], cells_of: Callable[[ModelSnapshot], list[str]]) -> Table:
     """Build a table of each model's names, engine and size, followed by `columns`. It marks simulated and unusable models."""
-    new_table = table("MODEL", "ENGINE", "SIZE", *columns, right=("SIZE",))
+    new_table = table("MODEL", "ENGINE", "SIZE", *columns, right=("SIZE",), optional=("SIZE", "LOADING ON"))
     for snapshot in models:
         engine = Text(snapshot.model.engine)
         if snapshot.model.group is not None:
@@ -323,7 +277,7 @@ def backoff_text(worker: PassedOverWorker) -> str:
     return f"{worker.worker_id} {when}: {printable(worker.why)}"
 
 
-def summary_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
+def summary_table(workers: Sequence[WorkerSnapshot]) -> Table:
     """Build a table of each worker's request and cache counters since it started."""
     counts = ("REQUESTS", "HITS", "COLD", "JOINS", "LOADS", "EVICTED")
     new_table = table("WORKER", "LIVENESS", *counts, "READY MODELS", right=counts)
@@ -336,12 +290,13 @@ def summary_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
             *(str(count) for count in (cache.hits, cache.cold_starts, cache.joins, cache.loads, cache.evictions)),
             Text(", ".join(worker.state.ready_models) or "-"),
         )
-    return ResponsiveTable(new_table, ("JOINS", "EVICTED", "LOADS", "COLD"))
+    new_table.optional = ("JOINS", "EVICTED", "LOADS", "COLD")
+    return new_table
 
 
 def planned_table(steps: Sequence[PlannedStep]) -> Table:
     """Build a table of the model loads and migrations that the scheduler proposes, with their reasons and any results."""
-    new_table = table("PLAN", "WORKER", "STEP", "WHY", "RESULT")
+    new_table = table("PLAN", "WORKER", "STEP", "WHY", "RESULT", optional=("PLAN",))
     for step in steps:
         if step.failure:
             result = printable(step.failure)

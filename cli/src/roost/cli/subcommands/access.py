@@ -161,7 +161,7 @@ def list_keys(*, connection: Connection, as_json: AsJson = False) -> None:
         if as_json:
             print_json({"keys": [{**entry_json(key), "used": {**used.get(key.name, {})}} for key in keys]})
             return
-        rows = table("NAME", "STARTS WITH", "ROLE", "TENANT", "MODELS", "EXPIRES (UTC)", "QUOTA USED")
+        rows = table("NAME", "STARTS WITH", "ROLE", "TENANT", "MODELS", "EXPIRES (UTC)", "QUOTA USED", optional=("STARTS WITH",))
         for key in keys:
             settings = key.settings
             models = ", ".join(settings.get("models", ["all"]))

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.table import Table
 
 from roost.cli.completion import requests
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import AsJson, Timeout, examples
 from roost.cli.output.json_views import decision_json
 from roost.cli.output.one_machine import without_workers
+from roost.cli.output.table import Table
 from roost.cli.output.tables import backoff_text, console_for_stdout, percent_text, size_text, table
 from roost.cli.recordings import explain_from
 from roost.cli.runner import Json, print_json, print_stderr, run
@@ -134,7 +134,7 @@ def _decisions_from_file(file: Path, request_id: str) -> Sequence[ExplainedDecis
 
 def recent_decisions_table(decisions: Sequence[ExplainedDecision]) -> Table:
     """Build a table of the scheduler's recent routing decisions, newest last."""
-    result_table = table("AT (UTC)", "REQUEST", "MODEL", "WORKER", "ACTION", "WAITED", "OUTCOME", right=("WAITED",))
+    result_table = table("AT (UTC)", "REQUEST", "MODEL", "WORKER", "ACTION", "WAITED", "OUTCOME", right=("WAITED",), optional=("AT (UTC)",))
     for each in decisions:
         at = datetime.fromtimestamp(each.decided_at, UTC).strftime("%H:%M:%S")
         route = ("-", each.refusal_reason) if each.decision is None else (each.decision.worker_id, _action_text(each, each.decision))
@@ -215,7 +215,7 @@ def candidates_table(explained: ExplainedDecision) -> Table:
     tier = ("TIER",) if has_tiers else ()
     columns = ("WORKER", "MODEL", *tier, "QUEUE", "SLOTS", *(("GPU",) if has_gpus else ()), "RESERVED", "MEMORY", "AGE")
     has_costs = any(worker.cost is not None for worker in explained.considered)
-    result_table = table(*columns, *(("TOTAL",) if has_costs else ()), right=numbers)
+    result_table = table(*columns, *(("TOTAL",) if has_costs else ()), right=numbers, optional=("AGE", "RESERVED", "MEMORY"))
     for position, worker in enumerate(explained.considered):
         cells = _state_cells(worker, is_chosen=position == 0, has_gpus=has_gpus, has_tiers=has_tiers)
         if has_costs:

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 import typer
-from rich.table import Table
 from rich.text import Text
 
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import AsJson, Timeout, examples
+from roost.cli.output.table import Table
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, run
 from roost.client.results import ModelForecast

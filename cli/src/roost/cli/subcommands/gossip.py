@@ -11,11 +11,11 @@ from dataclasses import asdict
 from typing import Annotated
 
 import typer
-from rich.table import Table
 
 from roost.cli.connection import RECONNECT_S, Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import AsJson, Interval, Timeout, Watch, examples
+from roost.cli.output.table import Table
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import Json, error_text, print_json, print_secret, print_stderr, run
 from roost.client.errors import ClusterUnreachable
@@ -93,6 +93,7 @@ def _member_json(member: MemberSnapshot) -> dict[str, Json]:
 
 def _members_table(membership: Membership) -> Table:
     result_table = table("MEMBER", "STATUS", "ADDRESS", "GRPC ADDRESS", "WORKER", "AGE", "EPOCH", right=("AGE", "EPOCH"))
+    result_table.optional = ("EPOCH", "AGE")
     for member in membership.members:
         name = f"{member.node_id} (self)" if member.is_self else member.node_id
         age = f"{member.age_s:.1f} s" if member.worker.value != "none" else "-"

@@ -20,7 +20,7 @@ from roost.client.records import LOADS, csv_text, fields_of
 from roost.cluster import errors
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
-from roost.service.records.queries import GAVE_UP, NOT_FAILED
+from roost.service.records.queries import GATEWAY_LOST, GAVE_UP, NOT_FAILED
 from roost.service.times import past_time
 from roost.v1.admin_pb2 import RunningRequest
 from roost.v1.records_pb2 import ModelEvent, RecordedRequest, RecordFilter, UsageTotal
@@ -106,7 +106,7 @@ def usage(
         numbers: tuple[str, ...] = ("REQUESTS", "FAILED", "PROMPT TOKENS", "CACHED", "OUTPUT TOKENS", "BUSY")
         has_background = any(total.background for total in totals)
         numbers += ("BACKGROUND",) if has_background else ()
-        rows = table(*map(str.upper, groups), *numbers, right=numbers)
+        rows = table(*map(str.upper, groups), *numbers, right=numbers, optional=("BACKGROUND", "BUSY", "FAILED", "CACHED"))
         for total in totals if "day" in groups else sorted(totals, key=lambda each: -each.prompt_tokens - each.output_tokens):
             counts = total.requests, total.failed, total.prompt_tokens, total.cached_tokens, total.output_tokens
             cells = [*(getattr(total, name) or "-" for name in groups), *(f"{count:,}" for count in counts), seconds_text(total.busy_s)]
@@ -115,7 +115,7 @@ def usage(
             rows.add_row(*cells)
         console_for_stdout().print(rows)
         if estimated := sum(total.estimated for total in totals):
-            print_stderr(f"The tokens of {estimated:,} requests are estimates, because their server gave no counts or they were cancelled.")
+            print_stderr(f"The tokens of {estimated:,} requests are estimates, because their server gave no counts or they were cut short.")
 
     run(main, as_json=as_json)
 
@@ -156,7 +156,8 @@ def requests(
             _print_data("requests", fields_of(RecordedRequest()), list(map(fields_of, found)), as_json=as_json)
             return
         numbers = ("TOKENS", "QUEUED", "LOAD", "PREFILL", "DECODE")
-        rows = table("TIME (UTC)", "KEY", "MODEL", "WORKER", "OUTCOME", *numbers, right=numbers)
+        optional = ("PREFILL", "DECODE", "WORKER", "LOAD", "QUEUED")
+        rows = table("TIME (UTC)", "KEY", "MODEL", "WORKER", "OUTCOME", *numbers, right=numbers, optional=optional)
         for each in found:
             names = (
                 each.key,
@@ -180,7 +181,7 @@ async def _show_running(connection: Connection, chosen: RecordFilter, limit: int
         _print_data("requests", fields_of(RunningRequest()), list(map(fields_of, found.requests)), as_json=as_json)
     else:
         rows = table("ID", "KEY", "MODEL", "WORKER", "CLASS", "PHASE", "AGE", "TOKENS", right=("AGE", "TOKENS"))
-        rows.columns[0].no_wrap = True  # it is for copying
+        rows.optional = ("CLASS", "WORKER", "TOKENS")
         for each in found.requests:
             kind = "background" if each.is_background else f"priority {each.priority}"
             names = (each.request_id, each.key, each.model, each.worker, kind, each.phase)
@@ -216,7 +217,7 @@ def cancel(
 def _outcomes() -> list[str]:
     """Return the outcomes that Roost itself records. A model server's error can add others."""
     reasons = {kind.reason.lower() for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.RoostError)}
-    reasons |= {"model_server_error", "timed_out", GAVE_UP}
+    reasons |= {"model_server_error", "timed_out", GAVE_UP, GATEWAY_LOST}
     reasons -= {*NOT_FAILED, errors.ContextExceeded.reason.lower()}  # that is recorded as invalid_field
     return [*NOT_FAILED, "failed", *sorted(reasons)]
 
@@ -240,8 +241,7 @@ def history(
         if as_json:
             print_json({"events": list(map(fields_of, events))})
             return
-        rows = table("TIME (UTC)", "MODEL", "WORKER", "EVENT", "WHY")
-        rows.columns[-1].no_wrap = False
+        rows = table("TIME (UTC)", "MODEL", "WORKER", "EVENT", "WHY", optional=("WORKER",))
         for each in events:
             rows.add_row(_time_text(each.at), each.model, each.worker, _event_text(each), _why(each))
         console_for_stdout().print(without_workers(rows) if is_one_machine else rows)

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.table import Table
 
 from roost.cli.exits import ExitCode
 from roost.cli.options import AsJson, examples
+from roost.cli.output.table import Table
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.recordings import ComparedFile, ReplayedFile, compare_file, read_config, recording_files, replay_file
 from roost.cli.runner import Json, print_json, print_stderr, run
