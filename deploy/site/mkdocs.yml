@@ -79,6 +79,6 @@ nav:
       - Scheduling rules: docs/internals/rules.md
       - Gossip: docs/internals/gossip.md
       - Simulator: docs/internals/simulator.md
-      - What is public: docs/internals/compatibility.md
+      - Compatibility: docs/internals/compatibility.md
   - Changelog: CHANGELOG.md
   - Contributing: CONTRIBUTING.md

@@ -110,8 +110,8 @@ def test_the_readers_own_model_answers(clone):
 def test_the_references_commands_leave_a_backup_that_can_be_copied_in(clone):
     [commands] = texts_of("reference/compose.md", "Commands and files")
     clone.run(commands)
-    [copy_in] = re.findall(r"`(docker compose exec -T .+?)`", (DOCS / "reference/compose.md").read_text())
-    clone.run(f"mv roost.backup first.backup; cp first.backup roost.backup; {copy_in}")
+    [copy_in] = re.findall(r"`(tar -cf .+?)`", (DOCS / "reference/compose.md").read_text())
+    clone.run(f"cp roost.backup first.backup; docker compose exec -T gateway rm state/roost.backup; {copy_in}")
     clone.run(f"rm roost.backup; {commands.splitlines()[-1]}; test -s roost.backup; cmp first.backup roost.backup")
 
 

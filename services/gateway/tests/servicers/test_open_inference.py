@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 from client_peers import StandInCluster, WorkerScript
+from gateways import gateway_for
 
 from roost.cluster.errors import InvalidField
 from roost.gateway.app import RunningGateway
@@ -74,8 +75,14 @@ async def test_models_are_listed_described_and_loaded(stub: rpc.GRPCInferenceSer
     assert (await stub.ModelReady(wire.ModelReadyRequest(name="tiny"))).ready
     assert (await stub.ModelConfig(wire.ModelConfigRequest(name="tiny"))).config.model_transaction_policy.decoupled
     assert (await stub.ModelMetadata(wire.ModelMetadataRequest(name="tiny"))).inputs[0].name == "text_input"
-    await stub.RepositoryModelLoad(wire.RepositoryModelLoadRequest(model_name="tiny"))
-    await stub.RepositoryModelUnload(wire.RepositoryModelUnloadRequest(model_name="tiny"))
+    load = wire.RepositoryModelLoadRequest(model_name="tiny")
+    assert await stub.RepositoryModelLoad(load).code() is grpc.StatusCode.PERMISSION_DENIED, "the owner's proxy may have relayed it"
+    async with (
+        gateway_for(cluster.scheduler.address, insecure=True) as trusting,
+        grpc.aio.insecure_channel(f"127.0.0.1:{trusting.port}") as channel,
+    ):
+        await rpc.GRPCInferenceServiceStub(channel).RepositoryModelLoad(load)
+        await rpc.GRPCInferenceServiceStub(channel).RepositoryModelUnload(wire.RepositoryModelUnloadRequest(model_name="tiny"))
     assert [type(operation).__name__ for operation in cluster.scheduler.operations] == ["LoadModelRequest", "UnloadModelRequest"]
 
 

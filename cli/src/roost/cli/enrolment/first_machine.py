@@ -8,7 +8,6 @@ import json
 import os
 import secrets
 import shlex
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
@@ -41,6 +40,7 @@ from roost.cli.subcommands.credentials import OPERATOR, TOKENS
 from roost.client.client import RoostClient
 from roost.cluster.errors import InvalidField
 from roost.service.auth.roles import Role
+from roost.service.auth.sign_in import prints_to_journal
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import line_for, new_token
 from roost.service.process.addresses import join
@@ -203,7 +203,7 @@ async def _announce(folder: StateFolder, config: FirstMachineConfig, database_ch
     await database_checked.wait()
     with folder.registry() as registry:
         is_new = not registry.tokens and not registry.nodes
-    if is_new and not _prints_to_journal():
+    if is_new and not prints_to_journal():
         joining = f"Add a worker: run this on another machine within 24 h.\n  {create_join_line(folder, FIRST_TOKEN_TTL_S)}"
     else:
         joining = f"Add a worker: print a join line for another machine.\n  roost join-token create --dir {shlex.quote(str(folder.path))}"
@@ -233,9 +233,3 @@ def _console_lines(folder: StateFolder, config: FirstMachineConfig) -> list[str]
         f"  http://127.0.0.1:{port}/console/",
         f"  From another machine, first run: ssh -L {port}:127.0.0.1:{port} {config.hosts[0]}",
     ]
-
-
-def _prints_to_journal() -> bool:
-    """Return whether stdout is systemd's journal, which other users may read and which therefore must not receive a join token."""
-    output = os.fstat(sys.stdout.fileno())
-    return os.environ.get("JOURNAL_STREAM") == f"{output.st_dev}:{output.st_ino}"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from roost.cli.enrolment.hosts import bind_address
 from roost.cli.enrolment.state import AUDIT_FILE, AUTHORITY_FILE, GOSSIP_KEYS_FILE, FirstMachineConfig, JoinedMachineConfig, WorkerFlags
-from roost.cli.local.process_specs import GATEWAY_GRPC_OFFSET, WILDCARDS, WORKER_MODULE, PortSpec, ProcessSpec, flags_of
+from roost.cli.local.process_specs import GATEWAY_GRPC_OFFSET, METRICS_TOKEN_FILE, WILDCARDS, WORKER_MODULE, PortSpec, ProcessSpec, flags_of
 from roost.cli.local.state_database import DATABASE_VARIABLE, remembered_database
 from roost.cli.subcommands.credentials import TOKENS
 from roost.client.transport.targets import SCHEME
@@ -91,7 +91,7 @@ def first_machine_processes(folder: Path, config: FirstMachineConfig, database: 
     machine = _Machine(folder, config.name, config.hosts)
     shared = flags_of(host=bind_address(config.hosts), tokens=str(folder / TOKENS), audit_log=str(folder / AUDIT_FILE))
     coordinator = [*shared, *flags_of(port=config.coordinator_port, models=config.models), *machine.tls_flags("coordinator")]
-    coordinator += [*_tenants_flag(config, "COORDINATOR"), *flags_of(state_dir=str(folder))]
+    coordinator += [*_tenants_flag(config, "COORDINATOR"), *flags_of(state_dir=str(folder)), *_metrics_flag(folder, "COORDINATOR")]
     cluster = join(local_host(config), config.coordinator_port)
     sidecar = join(config.hosts[0], config.sidecar_port) if config.has_sidecars else ""
     files, grpc_port = tls_files(folder, "gateway"), config.gateway_port + GATEWAY_GRPC_OFFSET
@@ -100,6 +100,7 @@ def first_machine_processes(folder: Path, config: FirstMachineConfig, database: 
         *flags_of(http_port=config.gateway_port, port=grpc_port, cluster=f"{SCHEME}{cluster}/{sidecar}" if sidecar else cluster),
         *flags_of(tls_certificate=str(files.certificate), tls_key=str(files.key), cluster_authority=str(files.authority)),
         *_tenants_flag(config, "GATEWAY"),
+        *_metrics_flag(folder, "GATEWAY"),
         *flags_of(state_dir=str(folder / "gateway")),
     ]
     gateway_ports = tuple(PortSpec(port, "--gateway-port") for port in (config.gateway_port, grpc_port))
@@ -126,6 +127,11 @@ def _tenants_flag(config: FirstMachineConfig, service: str) -> list[str]:
     return [] if os.environ.get(f"ROOST_{service}_TENANTS") else flags_of(tenants=config.tenants)
 
 
+def _metrics_flag(folder: Path, service: str) -> list[str]:
+    """Return the flag for Prometheus's token, unless the service's own environment variable names a file."""
+    return [] if os.environ.get(f"ROOST_{service}_METRICS_TOKEN_FILE") else flags_of(metrics_token_file=str(folder / METRICS_TOKEN_FILE))
+
+
 def joined_machine_processes(folder: Path, config: JoinedMachineConfig) -> list[ProcessSpec]:
     """Describe the processes of `roost join`: a worker and, if the cluster has them, a gossip sidecar."""
     hosts = (*config.hosts, config.detected_host)  # behind NAT, only the latter shows whether it must listen on IPv6 once it leaves
@@ -146,6 +152,7 @@ def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own
         *flags_of(node_id=machine.name, host=bind_address(machine.hosts)),
         *flags_of(coordinator_host=coordinator_host, coordinator_port=coordinator_port, state_dir=str(machine.folder / WORKER_FOLDER)),
         *machine.tls_flags("worker"),
+        *_metrics_flag(machine.folder, "WORKER"),
         *own,
     ]
     return ProcessSpec("worker", WORKER_MODULE, tuple(arguments), (), drain_s=_drain_s(WorkerSettings, arguments, "worker"))
@@ -167,6 +174,7 @@ def _sidecar(machine: _Machine, gossip_port: int, grpc_port: int, own: Sequence[
         *flags_of(node_id=machine.name, host=bind_address(machine.hosts), port=gossip_port, grpc_port=grpc_port),
         *flags_of(advertise=join(machine.hosts[0], gossip_port), key_file=str(machine.folder / GOSSIP_KEYS_FILE)),
         *machine.tls_flags("sidecar"),
+        *_metrics_flag(machine.folder, "GOSSIP"),
         *own,
     ]
     ports = (PortSpec(gossip_port, "--gossip-port"), PortSpec(grpc_port, "--sidecar-port"))

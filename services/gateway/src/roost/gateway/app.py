@@ -165,7 +165,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
                 metrics=service_metrics.grpc,
                 shares_port=settings.share_ports,
                 tls=settings.tls,
-                access=replace(access, is_owner_only=False),
+                access=replace(access, trusts_owner=False),  # a proxy that the owner runs relays anybody's calls
                 front=settings.front,
                 interceptors=(TrackingInterceptor(requests),),
                 is_for_applications=True,

@@ -23,7 +23,7 @@ from roost.service.auth.callers import (
     SAN_KEY,
     Caller,
     authorization_header,
-    caller_from_certificate,
+    certified_caller,
     is_local_peer,
     is_roleless,
     parse_bearer_token,
@@ -71,6 +71,7 @@ class AccessConfig:
     - `keys`: a gateway's API keys. They are checked whenever one is presented; `requires_keys` rejects callers without any credential.
     - `identifies_all`: like `has_tenants`, for tenants that may be added to a database.
     - `is_owner_only`: without certificates or tokens, serve only operators, and not even run requests for others.
+    - `trusts_owner`: the user who runs this process needs no credential to be an operator.
     - `host_addresses`: in a container, the source addresses of its host's browsers, which may send a key in plain text.
     - `trusted_network`: without certificates or tokens, the source addresses that are operators.
     - `sign_in_token`: the token of the console's sign-in link, which makes a browser an operator.
@@ -87,6 +88,7 @@ class AccessConfig:
     requires_keys: bool = False
     identifies_all: bool = False
     is_owner_only: bool = False
+    trusts_owner: bool = True
     host_addresses: frozenset[str] = frozenset()
     trusted_network: TrustedNetwork | None = None
     sign_in_token: TokenFile | None = None
@@ -275,7 +277,7 @@ class Guard(WrappingInterceptor):
             self._log.warning("call_refused", method=method, caller=str(identity), peer=context.peer(), why=hint)
             return NotAllowed(str(identity), f"call {method.removeprefix('/')}: {hint}")
         self._log.warning("call_refused", method=method, caller=str(identity), peer=context.peer())
-        if what or self._authenticates or identity.name:
+        if what or self._authenticates or identity.name or not self._config.trusts_owner:
             return NotAllowed(str(identity), what or f"call {method.removeprefix('/')}")
         return NotAllowed(_STRANGER, self._for_owner_only(method))
 
@@ -288,14 +290,15 @@ class Guard(WrappingInterceptor):
             if self._config.is_checked(authorization):
                 raise self._deny_unidentified(method, "unknown token", context)
         if not self._authenticates:
-            return _OPERATOR if self._config.is_insecure else self._remembered(context)
+            if self._config.is_insecure:
+                return _OPERATOR
+            return self._remembered(context) if self._config.trusts_owner else _CLIENT
         if not self._config.has_certificates:
             raise self._deny_unidentified(method, "nobody", context)
         names = self._names_of(context)
         if self._config.allows_roleless_certificates and is_roleless(names, self._config.trust_domain):
             return _ROLELESS_OPERATOR
-        # A certificate from the trusted CA that has no role gets client rights.
-        return caller_from_certificate(names, self._config.trust_domain) or _CLIENT
+        return certified_caller(names, self._config.trust_domain)
 
     def _deny_unidentified(self, method: str, identity: str, context: Context) -> NotIdentified:
         self._log.warning("call_refused", method=method, caller=identity, peer=context.peer())

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from wsgiref.types import WSGIEnvironment
 
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.service.auth.callers import Caller, caller_from_certificate, certificate_names, is_local_peer
+from roost.service.auth.callers import Caller, certificate_names, certified_caller, is_local_peer
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.host_header import is_literal_host, is_public_name
 from roost.service.auth.owner import is_owners_peer
@@ -102,9 +102,7 @@ class HttpGuard:
         if self._tokens is not None and self._config.is_checked(request.authorization):
             found = self._tokens.caller(request.authorization)
         else:
-            found = (
-                None if request.names is None else caller_from_certificate(request.names, self._config.trust_domain) or Caller(Role.CLIENT)
-            )
+            found = None if request.names is None else certified_caller(request.names, self._config.trust_domain)
         if found is None:
             raise NotIdentified
         return found
