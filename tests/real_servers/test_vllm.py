@@ -101,6 +101,29 @@ def test_the_size_of_the_kv_cache_is_read(roost):
     assert 1024 <= tokens < SIZE_BYTES // kv_token_bytes
 
 
+def test_llama_cpps_fields_apply_and_what_vllm_would_ignore_is_rejected(roost):
+    def post(path="/v1/completions", **fields):
+        return roost.http.post(path, json={"model": "smol", "temperature": 0, "max_tokens": 12, **fields})
+
+    def text(**fields):
+        return ok(post(prompt="one two one two one two", **fields))["choices"][0]["text"]
+
+    assert text(repeat_penalty=2.0) == text(repetition_penalty=2.0) != text()
+    assert text(guided_choice=["yes", "no"]) in ("yes", "no")
+    assert text(grammar='root ::= "maybe"') == "maybe"
+    assert text(json_schema={"enum": [7]}).strip() == "7"
+    chat = {"messages": [{"role": "user", "content": "Hi"}]}
+    assert ok(post("/v1/messages", guided_choice=["yes"], **chat))["content"][0]["text"] == "yes"
+    tools = [{"type": "function", "function": {"name": "read"}}]
+    for path, fields in (
+        ("/v1/completions", {"mirostat": 2, "prompt": "a"}),
+        ("/v1/chat/completions", {"tools": tools, **chat}),
+        ("/v1/responses", {"tools": [{"type": "web_search"}], "input": "Hi", "max_tokens": None}),
+    ):
+        response = post(path, **fields)
+        assert (response.status_code, response.json()["error"]["param"]) == (400, next(iter(fields))), response.text
+
+
 def test_a_stream_without_usage_is_counted(roost):
     roost.assert_stream_is_counted("smol")
 

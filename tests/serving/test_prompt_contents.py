@@ -2,9 +2,7 @@
 
 import base64
 import io
-import json
 
-import grpc
 import pytest
 from engine_subjects import needs_xllamacpp
 from every_api import by_grpc, by_older_grpc, typed_message
@@ -15,8 +13,6 @@ from scripted_gguf import QWEN_TEMPLATE, write_scripted_gguf
 from tiny_encoders import write_tiny_projector
 from tiny_gguf import CHAT_TEMPLATE, write_tiny_gguf
 
-from roost.api.v1 import inference_pb2 as api
-from roost.api.v1 import inference_pb2_grpc
 from roost.client import Client
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
@@ -25,6 +21,8 @@ HELLO = [{"role": "user", "content": "hello"}]
 FUNCTION = {"name": "read", "parameters": {"type": "object"}}
 TOOLS = [{"type": "function", "function": FUNCTION}]
 CODER = {"<|fim_prefix|>": [], "<|fim_suffix|>": [], "<|fim_middle|>": ["RETURN", "_SUM"], "BEFORE": ["_ONWARD"], "AFTER": []}
+HOSTED = {"/v1/responses": {"type": "web_search"}, "/v1/messages": {"type": "web_search_20250305", "name": "web_search"}}
+LISTS_TOOLS = "{% for tool in tools or [] %}{{ tool.function.name }} {% endfor %}"  # but has no format for a call
 OFFERS = {
     CHAT: ({"messages": HELLO, "max_tokens": 2, "tools": TOOLS}, "required"),
     "/v1/responses": ({"input": "hello", "max_output_tokens": 2, "tools": [{"type": "function", **FUNCTION}]}, "required"),
@@ -40,9 +38,13 @@ OFFERS = {
 def roost(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("cluster")
     plain, projector = write_tiny_gguf(folder / "plain.gguf"), write_tiny_projector(folder / "projector.gguf")
-    files = {"plain": plain, "coder": write_scripted_gguf(folder / "coder.gguf", QWEN_TEMPLATE, CODER), "vision": plain}
+    files = {"plain": plain, "coder": write_scripted_gguf(folder / "coder.gguf", QWEN_TEMPLATE, CODER)}
+    for name, start in (("mentions", "{% if tools %}{% endif %}"), ("lists", LISTS_TOOLS)):
+        files[name] = write_tiny_gguf(folder / f"{name}.gguf", chat_template=start + CHAT_TEMPLATE)
+    files["vision"] = plain
     catalogue = "".join(f'[models.{name}]\n{request.param}\nsource = "path:{path}"\n' for name, path in files.items())
     catalogue += f'args = ["--mmproj", "{projector}"]\n' if request.param else f'options.mmproj = "{projector}"\n'
+    catalogue += '[models.plain.variants.drops]\nremoved = ["tools", "tool_choice"]\n'
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", SEARCH_PATH)
         with example_cluster(folder, f'{catalogue}[groups.any]\nmodels = ["plain", "coder"]\n') as cluster:
@@ -118,23 +120,29 @@ def test_a_webp_picture_is_seen_like_its_png_in_every_api(roost):
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("path", OFFERS)
-def test_tools_for_a_template_without_any_get_a_warning_or_if_required_an_error(roost, path, stream):
+def test_tools_that_the_template_cannot_show_or_enforce_are_rejected(roost, path, stream):
     fields, required = OFFERS[path]
-    responses = [post(roost, path, model, stream=stream, **fields) for model in ("plain", "coder")]
-    assert [(each.status_code, WARNING in each.headers) for each in responses] == [(200, True), (200, False)]
-    if required is not None:
-        refused = post(roost, path, "plain", stream=stream, tool_choice=required, **fields)
+    responses = [post(roost, path, model, stream=stream, **fields) for model in ("plain", "mentions", "coder", "lists", "drops")]
+    assert [(each.status_code, "request.removed" in each.text) for each in responses] == [(400, True)] * 2 + [(200, False)] * 3
+    for model in ("plain", "lists") if required is not None else ():
+        refused = post(roost, path, model, stream=stream, tool_choice=required, **fields)
         assert (refused.status_code, "tool_choice" in refused.text) == (400, True), refused.text
 
 
-def test_grpc_gets_the_same_warning_and_error(roost):
-    request = api.ChatRequest(model="plain", messages=[api.Message(role="user", content="hello")], sampling={"max_tokens": 2})
-    request.tools.add(name="read", parameters_json=json.dumps(FUNCTION["parameters"]))
-    with grpc.insecure_channel(roost.grpc_address) as channel:
-        stub = inference_pb2_grpc.InferenceStub(channel)
-        whole, stream = stub.Chat.with_call(request)[1], stub.StreamChat(request)
-        list(stream)
-        assert [WARNING in dict(call.trailing_metadata()) for call in (whole, stream)] == [True, True]
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("path", HOSTED)
+def test_hosted_tools_are_rejected_alone_and_skipped_with_a_warning_beside_functions(roost, path, stream):
+    fields = OFFERS[path][0]
+    alone = post(roost, path, "coder", stream=stream, **fields | {"tools": [HOSTED[path]]})
+    assert (alone.status_code, "web_search" in alone.text) == (400, True)
+    responses = [post(roost, path, "coder", stream=stream, **fields | {"tools": fields["tools"] + more}) for more in ([HOSTED[path]], [])]
+    assert [(each.status_code, WARNING in each.headers) for each in responses] == [(200, True), (200, False)]
+
+
+def test_grpc_gets_the_same_errors(roost):
+    offered = {"tools": TOOLS, "max_tokens": 2}
+    assert by_grpc(roost, "plain", HELLO, "c", is_stream=True, **offered).error == "INVALID_FIELD"
+    assert by_older_grpc(roost, "mentions", HELLO, "d", **offered).error == "INVALID_FIELD"
     required = {"tools": TOOLS, "tool_choice": "required", "max_tokens": 2}
     assert by_grpc(roost, "plain", HELLO, "a", is_stream=False, **required).error == "INVALID_FIELD"
     assert by_older_grpc(roost, "plain", HELLO, "b", **required).error == "INVALID_FIELD"

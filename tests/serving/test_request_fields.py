@@ -73,6 +73,9 @@ REJECTED = [  # path, field, a value with an effect, and one without
     (CHAT, "function_call", {"name": "read"}, "auto"),
     (CHAT, "moderation", {"model": "guard"}, None),
     (CHAT, "web_search_options", {}, None),
+    (CHAT, "guided_regex", "a+", ""),
+    (CHAT, "stop_token_ids", [2], []),
+    (EMBEDDINGS, "truncate_prompt_tokens", 8, None),
     (COMPLETIONS, "suffix", "end", ""),
     (COMPLETIONS, "best_of", 3, 1),
     (RESPONSES, "background", True, False),
@@ -223,6 +226,37 @@ def test_an_output_format_applies_on_every_route(post):
     assert post(COMPLETIONS, json_schema={"type": "nonsense"}).status_code == 400
     message = ok(post(MESSAGES, max_tokens=200, output_config={"format": {"type": "json_schema", "schema": SCHEMA}}))
     assert message["content"][-1]["text"].strip() in ("7", "8")
+
+
+def text_of(response):
+    body = ok(response)
+    if "choices" in body:
+        return body["choices"][0].get("text") or body["choices"][0]["message"]["content"]
+    if "output" in body:
+        return body["output"][-1]["content"][0]["text"]
+    return body["content"][-1]["text"] if "content" in body else body.get("response") or body["message"]["content"]
+
+
+@pytest.mark.parametrize("path", [CHAT, COMPLETIONS, RESPONSES, MESSAGES, "/api/chat", "/api/generate"])
+def test_vllms_fields_apply_and_a_misspelt_one_is_rejected_in_every_api(post, path):
+    for fields in ({"guided_choice": ['"', "7"]}, {"structured_outputs": {"choice": ['"', "7"]}}):
+        assert text_of(post(path, **fields)) in ('"', "7")
+    assert_rejected(post(path, frequency_penatly=1), "frequency_penalty")
+    assert_rejected(post(path, bad_words=["ba"]), "bad_words")
+
+
+def test_other_names_of_the_limit_the_stop_strings_and_the_penalty_apply(post):
+    whole = text_of(post(COMPLETIONS, max_tokens=30))
+    for name in ("max_new_tokens", "max_output_tokens", "max_completion_tokens"):
+        assert ok(post(COMPLETIONS, max_tokens=None, **{name: 3}))["usage"]["completion_tokens"] == 3
+    assert ok(post(COMPLETIONS, max_tokens=30, stop_sequences=[whole[3]]))["choices"][0]["text"] == whole.partition(whole[3])[0]
+    penalized = [text_of(post(COMPLETIONS, max_tokens=30, **{name: 0.2})) for name in ("repeat_penalty", "repetition_penalty")]
+    assert penalized[0] == penalized[1] != whole
+    assert text_of(post("/api/generate", raw=True, options={"temperature": 0, "max_tokens": 30, "repetition_penalty": 0.2})) == penalized[0]
+    for path in (CHAT, COMPLETIONS):
+        assert text_of(post(path, max_tokens=200, guided_json=SCHEMA)).strip() in ("7", "8")
+    for name, value in (("response_format", "yaml"), ("response_format", {"schema": SCHEMA}), ("stop", 7)):
+        assert_rejected(post(CHAT, **{name: value}), name)
 
 
 def test_anthropics_thinking_can_be_turned_off(post):

@@ -24,11 +24,13 @@ def write(path, content=b"GGUF"):
     return path
 
 
-def in_ollama(store, place, **layers):
+def in_ollama(store, place, inherited=(), **layers):
     listed = []
     for kind, content in layers.items():
         write(store / "blobs" / f"sha256-{(digest := hashlib.sha256(content).hexdigest())}", content)
         listed.append({"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{digest}"})
+        if kind in inherited:  # as `ollama create` marks what it takes from another model or a file
+            listed[-1]["from"] = "base:latest"
     return write(store / "manifests" / place, json.dumps({"layers": listed}).encode())
 
 
@@ -198,6 +200,37 @@ def test_a_model_whose_only_template_is_ollamas_is_served_for_plain_prompts(tmp_
     in_ollama(tmp_path / "s", f"{LIBRARY}/m/latest", model=write_header(tmp_path / "m", template=""), template=b"[INST] {{ .Prompt }}")
     found = find_models(tmp_path / "s")
     assert ([spec.name for spec in found.specs], [setting for _, setting, _ in found.unapplied]) == (["m:latest"], ["TEMPLATE"])
+
+
+FILE_TEMPLATE = "{% for m in messages %}<|im_start|>{{ m.role }} {{ m.content }}<|im_end|>{% endfor %}<|im_start|>assistant"
+STOCK_TEMPLATE = (
+    b"{{ if .Suffix }}<|fim_prefix|>{{ .Prompt }}{{ else }}{{ if .Tools }}Call a function if {{ if .System }}that{{ end }} helps.{{ end }}"
+    b"{{ range .Messages }}<|im_start|>{{ .Role }} {{ .Content }}<|im_end|>{{ end }}<|im_start|>assistant{{ end }}"
+)
+
+
+@pytest.mark.parametrize(
+    ("template", "inherited", "has_original", "is_served"),
+    [
+        (STOCK_TEMPLATE, (), False, True),
+        (STOCK_TEMPLATE, ("model",), False, True),
+        (STOCK_TEMPLATE, ("model", "template"), True, True),
+        (STOCK_TEMPLATE + b" <think></think>", ("model",), True, False),
+        (b"{{ .Prompt }}", ("model",), True, False),
+        (b"Answer in French. " + STOCK_TEMPLATE, ("model",), False, False),
+        (b"[INST] {{ .Prompt }} [/INST]", (), False, False),
+    ],
+    ids=["pulled", "imported", "inherited", "edited", "emptied", "with an instruction", "another format"],
+)
+def test_a_model_whose_template_was_changed_is_left_out_with_the_way_forward(tmp_path, template, inherited, has_original, is_served):
+    store, model = tmp_path / "s", write_header(tmp_path / "m", template=FILE_TEMPLATE)
+    if has_original:
+        in_ollama(store, f"{LIBRARY}/base/latest", model=model, template=STOCK_TEMPLATE)
+    in_ollama(store, f"{LIBRARY}/m/latest", inherited, model=model, template=template)
+    found = find_models(store)
+    served = {name for spec in found.specs for name in (spec.name, *spec.other_names)}
+    assert ("base:latest" in served, "m:latest" in served) == (has_original, is_served)
+    assert ["TEMPLATE" in why and "--adopt" in why for why in found.skipped.values()] == [True] * (not is_served)
 
 
 def test_stock_files_in_ollamas_store_are_served_unless_their_projector_is_not(tmp_path):

@@ -106,7 +106,9 @@ def test_a_stream_that_the_gateway_itself_ends_also_fails_as_a_response():
 
 
 @pytest.mark.parametrize("engine", ["openai", "command"])
-@pytest.mark.parametrize("fields", [{"tools": [{"type": "web_search"}]}, {"input": [{"role": "developer", "content": "x"}]}])
+@pytest.mark.parametrize(
+    "fields", [{"tools": [{"type": "web_search"}, {"type": "function", "name": "f"}]}, {"input": [{"role": "developer", "content": "x"}]}]
+)
 async def test_an_agents_request_that_the_servers_own_route_rejects_is_translated_but_no_other(engine, fields):
     rejection = FullResponse(400, [], [b"{}"])
     backend = StandInBackend({RESPONSES: [rejection], CHAT: CHAT_STREAM}, engine)

@@ -317,19 +317,11 @@ async def test_an_agent_that_waits_for_a_call_is_not_left_behind_by_a_crash(tmp_
         assert not running.runtime.core.slots.waits.agents
 
 
-async def test_tools_that_the_template_ignores_get_no_cache(tmp_path, small_start):
+async def test_tools_that_the_template_cannot_show_are_rejected_and_get_no_cache(tmp_path, small_start):
     async with serving(tmp_path, TEXT, PLAIN) as running:
-        await asyncio.gather(*(Chat(running, str(number), **AGENT).task for number in range(4)))
+        errors = await asyncio.gather(*(Chat(running, str(number), **AGENT).task for number in range(4)), return_exceptions=True)
+        assert [error.field for error in errors] == ["tools"] * 4
         assert (running.runtime.core.loads, running.runtime.core.cache.get("m").option.tokens < 16_384) == (1, True)
-
-
-async def test_ignored_tools_are_logged_once_for_a_response_that_pauses(tmp_path, monkeypatch):
-    pause_every(monkeypatch, 13)
-    async with serving(tmp_path, TEXT, PLAIN) as running:
-        with capture_logs() as logs:
-            await Chat(running, **AGENT).task
-    assert pauses_in(logs)
-    assert [line["event"] for line in logs].count("tools_ignored") == 1
 
 
 async def test_a_chat_takes_no_more_ram_than_one_whole_context(tmp_path):

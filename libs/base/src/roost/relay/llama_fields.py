@@ -1,35 +1,39 @@
 """Restate or reject the fields of OpenAI's requests that llama.cpp ignores although they change the result. No IO.
 
-docs/reference/http.md lists the harmless fields that are ignored. Each function reads the request through `given`, which returns a field's
-value, or None for an absent field.
+These are the fields that it knows, but reads in its own way. `output_fields` has those that it does not know.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from types import UnionType
 from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.values import table
+from roost.relay.output_fields import Given
 
-Given = Callable[[str], object]
-_Unsupported = Mapping[str, tuple[tuple[object, ...], str]]  # by field: the values that have no effect, and the fix for any other
-
-_NOT_IN_CHATS: Final[_Unsupported] = {
-    "audio": ((), "leave it out, and send the text to /v1/audio/speech"),
-    "function_call": (("none", "auto"), "use tool_choice"),
-    "modalities": (([], ["text"]), 'send ["text"]'),
-    "moderation": ((), "leave it out, and check the text with a moderation model"),
-    "web_search_options": ((), "offer a search function in tools"),
+# llama.cpp takes a value of another type for an absent one.
+_CHAT_TYPES: Final[Mapping[str, tuple[type | UnionType, str]]] = {
+    "chat_template_kwargs": (dict, "an object"),
+    "grammar": (str, "a string"),
+    "logprobs": (bool | int, "true or false"),
+    "parallel_tool_calls": (bool, "true or false"),
+    "reasoning_effort": (str, "a string"),
+    "stop": (str | list, "a string or a list of strings"),
+    "tool_choice": (str | dict, "a string or an object"),
+    "tools": (list, "a list"),
 }
+_FORMATS: Final = ("text", "json_object", "json_schema")
 _MODES: Final = {"auto": "auto", "none": "none", "any": "required", "required": "required"}
 
 
 def chat_fields(given: Given) -> Mapping[str, object]:
     """Return the fields to replace in a chat completion request. Raises InvalidField."""
-    _check_supported(given, _NOT_IN_CHATS)
-    if given("function_call") != "none":
-        _check_supported(given, {"functions": (([],), "use tools")})
+    for name, (kind, expected) in _CHAT_TYPES.items():
+        if (value := given(name)) is not None and not isinstance(value, kind):
+            raise InvalidField(name, f"must be {expected}")
+    _response_format(given)
     choice = given("tool_choice")
     if not isinstance(choice, dict):
         return {}
@@ -51,20 +55,19 @@ def chat_fields(given: Given) -> Mapping[str, object]:
 
 
 def completion_fields(given: Given) -> Mapping[str, object]:
-    """Return the fields to replace in a completion request. Raises InvalidField."""
-    if given("best_of") not in (None, 1, given("n")):
-        raise InvalidField("best_of", "is not supported by llama.cpp; set n and logprobs, and choose among the completions")
-    wanted = table(given("response_format"))
+    """Return the fields to replace in a request with a plain prompt. Raises InvalidField."""
+    wanted = _response_format(given)
     if wanted.get("type") not in ("json_object", "json_schema") or given("json_schema") is not None:
         return {}
     schema = table(wanted.get("json_schema", wanted)).get("schema")
     return {"json_schema": schema or {"type": "object"}}
 
 
-def _check_supported(given: Given, unsupported: _Unsupported) -> None:
-    for name, (neutral, fix) in unsupported.items():
-        if given(name) not in (None, *neutral):
-            raise InvalidField(name, f"is not supported by llama.cpp; {fix}")
+def _response_format(given: Given) -> Mapping[str, object]:
+    wanted = given("response_format")
+    if wanted not in (None, {}) and table(wanted).get("type") not in _FORMATS:
+        raise InvalidField("response_format", f"must be an object whose type is one of {', '.join(_FORMATS)}")
+    return table(wanted)
 
 
 def _listed(value: object) -> list[object]:

@@ -31,6 +31,8 @@ class StandIn(BaseHTTPRequestHandler):
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        if self.path == "/tokenize":
+            return self.reply(404, "{}")
         self.server.bodies.append(body)
         if self.server.retry_after is not None:
             return self.reply(429, "{}", {"retry-after": self.server.retry_after})

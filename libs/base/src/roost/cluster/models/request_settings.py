@@ -10,6 +10,7 @@ from itertools import takewhile
 from typing import Final, TypeVar
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.models.field_names import names_of
 from roost.cluster.names import check_aliases, check_model_name
 
 MAX_CHARACTERS: Final = 100_000  # of one name's settings, as JSON
@@ -83,11 +84,11 @@ class RequestSettings:
         for path in self.removed:
             name, _, inner = path.partition(".")
             found |= {name: _without(current(name), inner)} if inner else dict.fromkeys(_spellings(name))
-        for name, value in self.defaults.items():
-            if all(current(other) is None for other in _spellings(name) if other != name):
-                found[name] = _merged(value, current(name))
+        unset = [name for name in self.defaults if all(current(other) is None for other in names_of(name) if other != name)]
+        found |= {name: _merged(self.defaults[name], current(name)) for name in unset}
         for name, value in self.forced.items():
-            found |= dict.fromkeys(_spellings(name)) | {name: _merged(current(name), value)}
+            others = [other for other in names_of(name) if other not in self.forced and current(other) is not None]
+            found |= dict.fromkeys([*_spellings(name), *others]) | {name: _merged(current(name), value)}
         return found
 
 

@@ -19,8 +19,10 @@ from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.gguf_names import FolderModels, file_spec
 from roost.cluster.models.ollama_options import option_fields
 from roost.cluster.models.request_settings import MAX_CHARACTERS, ModelVariant, RequestSettings
+from roost.service.gguf.header import find_template
 from roost.service.model_stores.creation_time import created_ns
 from roost.service.model_stores.ollama_files import why_unusable
+from roost.service.model_stores.ollama_templates import has_other_format, has_own_words
 
 BLOBS: Final = "blobs"
 MANIFESTS: Final = ("manifests", "manifests-v2")  # the later one wins
@@ -32,6 +34,7 @@ _LAYER: Final = "application/vnd.ollama.image."
 _DIGEST: Final = re.compile(r"sha256[:-]([0-9a-f]{64})")
 _OWN_HOSTS: Final = ("registry.ollama.ai", "ollama.com")
 _RUNNERS_COPY: Final = re.compile(r"\w+:[0-9a-f]{64}")  # only keeps an older Ollama from deleting the files
+_OWN_TEMPLATE: Final = "its TEMPLATE differs from the chat template in its file, and only Ollama can apply it"
 _UNAPPLIED_LAYERS: Final = {"template": "TEMPLATE", "draft": "DRAFT"}
 
 
@@ -40,11 +43,16 @@ class _UnusableManifest(Exception):
 
 
 class _Named(NamedTuple):
-    """A name's entry, what its Modelfile has that is not applied, and its rank among the names of the same files."""
+    """A name's entry, what its Modelfile has that is not applied, and its rank among the names of the same files.
+
+    `template` names the file of its TEMPLATE, or is empty.
+    """
 
     spec: ModelSpec
     unapplied: list[str]
     rank: tuple[bool, int]
+    template: str
+    is_template_new: bool  # `ollama create` has written it, and has not taken it from another model
 
 
 def ollama_models(folder: Path, indexes: Iterable[PurePath]) -> FolderModels:
@@ -52,12 +60,12 @@ def ollama_models(folder: Path, indexes: Iterable[PurePath]) -> FolderModels:
 
     Names with the same files become variants of one model. That has the original name, so `ollama cp` and `ollama create` leave it alone.
     """
-    found: list[_Named] = []
+    found: dict[tuple[PurePath, PurePath], _Named] = {}  # by store and manifest
     skipped: dict[PurePath, str] = {}
     unapplied: list[tuple[PurePath, str, str]] = []
     for (store, name), path in _manifests(indexes).items():
         try:
-            found.append(_read(name, folder / path, folder / store / BLOBS))
+            found[store, path] = _read(name, folder / path, folder / store / BLOBS)
         except _UnusableManifest as error:
             skipped[path] = f"Ollama's {name}: {error}; {WAY_FORWARD}"
         except InvalidField as error:
@@ -66,14 +74,29 @@ def ollama_models(folder: Path, indexes: Iterable[PurePath]) -> FolderModels:
             skipped[path] = f"Ollama's {name}: {error.filename}: {error.strerror}"
         except ValueError, LookupError, TypeError, AttributeError, RecursionError:
             skipped[path] = f"Ollama's {name}: its manifest or parameters are damaged; run `ollama pull {name}`"
-        else:
-            unapplied += [(store, setting, name) for setting in found[-1].unapplied]
     by_files: dict[tuple[str, str], ModelSpec] = {}
-    for spec, _, _ in sorted(found, key=lambda each: each.rank):
+    changed = _changed_templates(found.values())
+    for (store, path), named in sorted(found.items(), key=lambda each: each[1].rank):
+        spec = named.spec
+        if (spec.source, named.template) in changed:
+            skipped[path] = f"Ollama's {spec.name}: {_OWN_TEMPLATE}; {WAY_FORWARD}"
+            continue
+        unapplied += [(store, setting, spec.name) for setting in named.unapplied]
         first = by_files.setdefault(files := (spec.source, spec.mmproj), spec)
         if first is not spec:
             by_files[files] = replace(first, variants=(*first.variants, ModelVariant(spec.name, spec.request, spec.aliases)))
     return FolderModels(tuple(by_files.values()), skipped, unapplied)
+
+
+def _changed_templates(found: Iterable[_Named]) -> set[tuple[str, str]]:
+    """Return each pair of weights and TEMPLATE with which a user has replaced the TEMPLATE of a model that is still in the store."""
+    originals: dict[str, str] = {}
+    changed = set()
+    for named in sorted(found, key=lambda each: each.rank):
+        original = originals.setdefault(named.spec.source, named.template)
+        if named.is_template_new and named.template != original:
+            changed.add((named.spec.source, named.template))
+    return changed
 
 
 def _manifests(indexes: Iterable[PurePath]) -> dict[tuple[PurePath, str], PurePath]:
@@ -104,8 +127,14 @@ def _read(name: str, path: Path, blobs: Path) -> _Named:
     projector = layers.get("projector")
     if problem := why_unusable(layers["model"], projector):
         raise _UnusableManifest(problem)
-    if "template" in layers and not _is_chat_template(_text(layers["template"])):
+    template = layers["template"].name if "template" in layers else ""
+    # A layer that `ollama create` takes from a file or another model says `from` where.
+    inherited = {layer["mediaType"].removeprefix(_LAYER) for layer in listed if layer.get("from")}
+    is_template_new = bool(template and inherited) and "template" not in inherited
+    if template and not _is_chat_template(_text(layers["template"])):
         del layers["template"]
+    elif template:
+        _check_template(_text(layers["template"]), layers["model"], is_created=bool(inherited))
 
     size_bytes = layers["model"].stat().st_size + (projector.stat().st_size if projector else 0)
     request, unapplied = _request_settings(layers)
@@ -115,7 +144,7 @@ def _read(name: str, path: Path, blobs: Path) -> _Named:
     older = blobs.with_name(MANIFESTS[0]).joinpath(*path.parts[-MANIFEST_DEPTH - 1 :])
     named_at = min(path.lstat().st_ctime_ns, path.parent.stat().st_ctime_ns, *filter(None, map(created_ns, (path, older))))
     is_derived = path.parts[-MANIFEST_DEPTH - 1] in _OWN_HOSTS and any(layer.get("from") for layer in listed)
-    return _Named(spec, unapplied, (is_derived, named_at))
+    return _Named(spec, unapplied, (is_derived, named_at), template, is_template_new)
 
 
 def _manifest_for_llama_cpp(manifest: dict[str, Any], blobs: Path) -> dict[str, Any]:
@@ -127,6 +156,13 @@ def _manifest_for_llama_cpp(manifest: dict[str, Any], blobs: Path) -> dict[str, 
         with suppress(FileNotFoundError):
             return dict(each if each.get("layers") else json.loads(_text(_blob(each, blobs))))
     raise _UnusableManifest("it has no GGUF file")
+
+
+def _check_template(template: str, model: Path, *, is_created: bool) -> None:
+    """Raise _UnusableManifest if the template in the model's file would give other prompts. Without one, the model takes no chats."""
+    file_template = find_template(model).decode(errors="replace")
+    if file_template and (has_other_format(template, file_template) or (is_created and has_own_words(template, file_template))):
+        raise _UnusableManifest(_OWN_TEMPLATE)
 
 
 def _is_chat_template(template: str) -> bool:

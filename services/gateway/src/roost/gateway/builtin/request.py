@@ -18,6 +18,8 @@ from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import nearest_names
 from roost.relay.json_fields import repaired
+from roost.relay.output_fields import standard_fields
+from roost.relay.routes import CHAT, COMPLETIONS, Route
 
 Body = Mapping[str, object]
 
@@ -38,7 +40,8 @@ _INACTIVE: Final = frozenset(
 # Passed on unchanged as chat options. An older worker's `openai` engine sends them to its server; other engines check them.
 _CHAT_OPTIONS: Final = frozenset(
     {
-        "chat_template_kwargs", "enable_thinking", "function_call", "functions", "ignore_eos", "logit_bias", "min_p", "min_tokens",
+        "chat_template_kwargs", "enable_thinking", "function_call", "functions", "guided_choice", "guided_grammar", "guided_json",
+        "guided_regex", "ignore_eos", "logit_bias", "min_p", "min_tokens",
         "parallel_tool_calls", "reasoning", "reasoning_effort", "response_format", "structured_outputs", "thinking", "tool_choice", "tools",
         "verbosity",
     }
@@ -143,6 +146,7 @@ def read_body(text: bytes) -> Body:
 
 def read_completion(body: Body) -> BuiltinRequest:
     """Parse a request to /v1/completions. Raises InvalidField."""
+    body = _standardized(body, COMPLETIONS)
     _check_names(body)
     for name in sorted(_CHAT_OPTIONS & body.keys()):
         if body[name] not in (*_NEUTRAL.get(name, ()), {}, []):
@@ -157,6 +161,7 @@ def read_completion(body: Body) -> BuiltinRequest:
 
 def read_chat(body: Body) -> BuiltinRequest:
     """Parse a request to /v1/chat/completions. Raises InvalidField."""
+    body = _standardized(body, CHAT)
     _check_names(body)
     messages = body.get("messages")
     if not isinstance(messages, list) or not messages:
@@ -203,6 +208,11 @@ def _generation_request(body: Body, *prompts: Prompt) -> BuiltinRequest:
         include_usage=_flag(stream_options, "include_usage"),
         user=str(body.get("user", ""))[:128],
     )
+
+
+def _standardized(body: Body, route: Route) -> Body:
+    changed = {**body, **standard_fields(route, body.keys(), body.get)}
+    return {name: value for name, value in changed.items() if value is not None}
 
 
 def _check_names(body: Body) -> None:

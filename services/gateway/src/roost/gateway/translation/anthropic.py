@@ -18,7 +18,7 @@ from roost.gateway.http.call import EVENT_STREAM, JSON, FullResponse, Handler, H
 from roost.gateway.http.errors import ApiError
 from roost.gateway.translation.anthropic_request import MessagesAsChat, offers_hosted_tools
 from roost.gateway.translation.anthropic_response import MessageWriter, token_count
-from roost.gateway.translation.from_chat import error_of, read_full_response, routing_headers
+from roost.gateway.translation.from_chat import error_of, read_full_response, routing_headers, warning_headers
 from roost.relay.routes import CHAT, COUNT_TOKENS, MESSAGES, Route
 
 MISSING_ROUTE_S: Final = 60.0  # how long requests are translated without trying the server's own route
@@ -78,18 +78,20 @@ class _MessagesRoutes:
     async def _message(self, call: HttpCall) -> Reply:
         request = MessagesAsChat(call.body)
         writer, is_stream = MessageWriter(request.model, call.request_id, request.stop_sequences), request.is_stream
-        reply = self._backend.send(call, CHAT, request.chat_body(await self._backend.models.engine_of(request.model)))
+        body = request.chat_body(await self._backend.models.engine_of(request.model))
+        warnings = warning_headers(request.warning())
+        reply = self._backend.send(call, CHAT, body)
         del request  # a copy of the prompt
         if not is_stream:
             whole = await read_full_response(reply)
-            yield FullResponse(200, [JSON, *routing_headers(whole.headers)], [writer.whole(whole)])
+            yield FullResponse(200, [JSON, *routing_headers(whole.headers), *warnings], [writer.whole(whole)])
             return
         async with aclosing(reply):
             async for item in reply:
                 if isinstance(item, FullResponse):
                     raise error_of(item)
                 if isinstance(item, StreamStart):
-                    yield StreamStart([EVENT_STREAM, *routing_headers(item.headers)])
+                    yield StreamStart([EVENT_STREAM, *routing_headers(item.headers), *warnings])
                 elif events := writer.feed(item):
                     yield events
         yield writer.finish()

@@ -28,6 +28,7 @@ from roost.gateway.translation.to_chat import (
     tool_call,
     without_none,
 )
+from roost.relay.hosted_tools import ANTHROPIC_HOSTED, is_hosted_by_anthropic, skipped_tools_warning
 from roost.relay.json_fields import Fields, repaired, split_object, value_of
 
 # These steer Anthropic's caches, billing and capacity, and have no counterpart in a chat.
@@ -40,9 +41,7 @@ IGNORED_FIELDS: Final = frozenset(
 _REJECTED_FIELDS: Final = ("compaction", "container", "mcp_servers", "n")
 # By field, the key that refers to a conversation on Anthropic's servers. Without that key, the request holds the whole conversation.
 _SERVER_STATE: Final = {"resumption": "token", "thread": "previous_message_id"}
-# The types of the tools that Anthropic's servers run. A request that only offers one is served without it.
-_HOSTED_TOOL: Final = r"(?:advisor|code_execution|tool_search_tool|web_fetch|web_search)_\w+|mcp_toolset"
-_HOSTED_TOOL_FIELD: Final = re.compile(rb'"type"\s*:\s*"(?:%s)"' % _HOSTED_TOOL.encode())
+_HOSTED_TOOL_FIELD: Final = re.compile(rb'"type"\s*:\s*"(?:%s)"' % ANTHROPIC_HOSTED.encode())
 _TOOL_CHOICES: Final = {"auto": "auto", "any": "required", "none": "none"}
 _EFFORTS: Final = {"xhigh": "high", "max": "high"}  # most chat servers know only low, medium and high
 
@@ -198,6 +197,12 @@ class MessagesAsChat:
         }
         return msgspec.json.encode({**self._others, **without_none(chat)})
 
+    def warning(self) -> str:
+        """Return what the chat leaves out of the request, or "". Raises InvalidField if that is all of its tools."""
+        request = self._request
+        tools = [{"type": tool.type} for tool in request.tools or ()]
+        return skipped_tools_warning(tools, request.tool_choice and request.tool_choice.type, is_hosted_by_anthropic)
+
     def counting_body(self) -> bytes:
         """Return a chat completion request for 1 output token, sent only to read the prompt's token count from the response."""
         return msgspec.json.encode({**self._others, **without_none(self._prompt()), "max_tokens": 1})
@@ -301,7 +306,7 @@ def _content(parts: list[Json]) -> str | list[Json]:
 
 
 def _tools(request: _MessagesBody) -> list[Json]:
-    return [_tool(at, tool) for at, tool in enumerate(request.tools or ()) if not re.fullmatch(_HOSTED_TOOL, tool.type or "")]
+    return [_tool(at, tool) for at, tool in enumerate(request.tools or ()) if not re.fullmatch(ANTHROPIC_HOSTED, tool.type or "")]
 
 
 def _tool(at: int, tool: _ToolDefinition) -> Json:

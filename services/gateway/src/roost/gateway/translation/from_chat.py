@@ -12,6 +12,7 @@ from roost.gateway.http.call import FullResponse, RawHeaders, Reply
 from roost.gateway.http.errors import ApiError, api_error_of_response
 from roost.gateway.translation.to_chat import Json
 from roost.relay.logprobs import from_completion_logprobs
+from roost.relay.messages import WARNING_HEADER
 from roost.relay.tool_calls import JoinedCall, ToolCallJoiner
 
 
@@ -113,6 +114,11 @@ async def read_full_response(reply: Reply) -> FullResponse:
 def routing_headers(headers: RawHeaders) -> RawHeaders:
     """Keep only the `x-roost-*` headers. The model server's headers describe the untranslated body, which the client never gets."""
     return [header for header in headers if header[0].startswith(b"x-roost-")]
+
+
+def warning_headers(warning: str) -> RawHeaders:
+    """Return the header that says what a translation has left out, if anything."""
+    return [(WARNING_HEADER.encode(), warning.encode())] if warning else []
 
 
 def _object(value: object) -> Json:

@@ -13,6 +13,7 @@ from msgspec import Meta, Raw, Struct
 from roost.cluster.chat import MAX_MESSAGES
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI
+from roost.cluster.models.field_names import meant_by, respelled
 from roost.cluster.models.ollama_options import option_fields
 from roost.gateway.forwarding.system_text import with_one_system_message
 from roost.gateway.translation.ollama_durations import keep_alive_s
@@ -29,8 +30,10 @@ from roost.gateway.translation.to_chat import (
     without_none,
 )
 from roost.relay.json_fields import Fields, is_set, split_object, value_of
+from roost.relay.output_fields import CHECKED_FIELDS
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 
+_NOT_PASSED_ON: Final = ("n", "n_cmpl", "reasoning_effort", "system", "think", "tools")  # some clients repeat such fields in `options`
 _IMAGE_TYPES: Final = {"iVBOR": "png", "R0lGO": "gif", "UklGR": "webp"}  # by the start of their base64; any other is sent as JPEG
 
 
@@ -196,7 +199,11 @@ def _option_fields(raw_options: Raw, engine: str) -> Json:
         number = value_of(options, name, int)
         if name == "num_predict" and number is None:
             raise InvalidField("options.num_predict", "must be a whole number, or -1 for no limit")
-        fields |= option_fields(name, options[name] if number is None else number) or {}
+        translated = option_fields(name, options[name] if number is None else number)
+        if translated is not None:
+            fields |= translated
+        elif name not in _NOT_PASSED_ON and (name in CHECKED_FIELDS or respelled(name) or meant_by(name)):
+            fields.setdefault(name, options[name])  # Ollama would ignore it; the worker applies or rejects it
     if engine in (OPENAI, COMMAND) and "repeat_penalty" in fields:  # the server may be llama.cpp or vLLM, and each ignores the other's name
         fields["repetition_penalty"] = fields["repeat_penalty"]
     return fields

@@ -22,6 +22,7 @@ from roost.gateway.http.call import BODY_COPIES, JSON, FullResponse, Handler, Ht
 from roost.gateway.http.errors import ApiError, api_error_of, api_error_of_response
 from roost.gateway.peers.response_store import BODY
 from roost.gateway.peers.responses import Reserve, SharedResponses
+from roost.gateway.translation.from_chat import warning_headers
 from roost.gateway.translation.idle_events import IdleResponseEvents
 from roost.gateway.translation.responses_conversation import NOT_STORED, ResponsesTurn, start_turn
 from roost.gateway.translation.responses_from_chat import ResponseBuilder
@@ -151,15 +152,16 @@ class ResponsesApi:
     async def _translate(self, call: HttpCall, turn: ResponsesTurn) -> Reply:
         chat = translate_request(turn.body)
         builder = ResponseBuilder(chat.echoed, chat.tools, uuid.uuid4().hex, int(time.time()))
+        warnings = warning_headers(chat.warning)
         is_stream = False
         try:
             async with aclosing(self._backend.send(call, CHAT, chat.body)) as reply:
                 async for item in reply:
                     if isinstance(item, StreamStart):
                         is_stream = True
-                        yield item
+                        yield StreamStart([*item.headers, *warnings])
                     elif isinstance(item, FullResponse):
-                        yield FullResponse(200, item.headers, [builder.whole(item.body)]) if item.status == 200 else item
+                        yield FullResponse(200, [*item.headers, *warnings], [builder.whole(item.body)]) if item.status == 200 else item
                     elif events := builder.feed(item):
                         yield events
         except InvalidField as error:

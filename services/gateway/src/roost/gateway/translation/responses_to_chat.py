@@ -16,6 +16,7 @@ from roost.cluster.errors import InvalidField
 from roost.gateway.forwarding.system_text import SYSTEM_ROLES, with_one_system_message
 from roost.gateway.translation.responses_tools import CUSTOM_ARGUMENT, FUNCTION, TOOL_SEARCH, ToolTable
 from roost.gateway.translation.to_chat import Json, optional, required, without_none
+from roost.relay.hosted_tools import is_hosted_by_openai, skipped_tools_warning
 
 RESPONSES_NAMES: Final = {  # of the chat fields that an engine's error may name
     "max_tokens": "max_output_tokens", "messages": "input", "reasoning_effort": "reasoning.effort", "response_format": "text.format",
@@ -53,6 +54,7 @@ class ChatForResponse:
     body: bytes = field(repr=False)
     echoed: Json = field(repr=False)
     tools: ToolTable = field(repr=False)
+    warning: str = ""  # what the chat leaves out
 
 
 def translate_request(body: bytes) -> ChatForResponse:
@@ -80,7 +82,11 @@ def translate_request(body: bytes) -> ChatForResponse:
     }
     if chat["tools"] is None:  # some servers reject it without tools
         chat.pop("parallel_tool_calls", None)
-    return ChatForResponse(msgspec.json.encode(without_none(chat)), echoed_fields(request), tools)
+    offered = optional(request, "tools", list)
+    if chat["tools"]:  # the input may have defined some
+        offered = [*offered, {"type": FUNCTION}]
+    warning = skipped_tools_warning(offered, request.get("tool_choice"), is_hosted_by_openai)
+    return ChatForResponse(msgspec.json.encode(without_none(chat)), echoed_fields(request), tools, warning)
 
 
 def echoed_fields(request: Json) -> Json:

@@ -6,7 +6,7 @@
 | `custom` | a function with one string argument |
 | `namespace` | its tools, each named `NAMESPACE__NAME` |
 | `tool_search` that the client runs | the function `tool_search` |
-| one that OpenAI defines or runs, such as `web_search` | nothing: it is an error only if `tool_choice` requires it |
+| one that OpenAI defines or runs, such as `web_search` | nothing: it is an error if there is no other tool, or `tool_choice` requires it |
 """
 
 from __future__ import annotations

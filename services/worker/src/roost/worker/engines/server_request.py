@@ -21,6 +21,7 @@ from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.slots import RequestOrigin, SlotLease, SlotPool
 from roost.worker.engines.upstream.sse import StreamParser
+from roost.worker.engines.upstream.tool_support import ToolSupport
 from roost.worker.engines.upstream.unmanaged_cache import UnmanagedCache
 from roost.worker.kvcache.admission import Shortage
 from roost.worker.kvcache.slots import Ending
@@ -35,6 +36,7 @@ class ServerTraits:
 
     fingerprint: str
     continues: Continues
+    tools: ToolSupport
     slots: SlotPool | None = None  # None if the server assigns them itself
     can_chat: bool = True
     kind: ServerKind = ServerKind.OTHER

@@ -12,9 +12,9 @@ from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
-from roost.relay.json_fields import Fields, join_object, raw, split_object, value_of
-from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, WARNING_HEADER, Headers, HttpChunk, HttpRequest, header_of
-from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, DETOKENIZE, MESSAGES, TOKENIZE, ModelIn, Route, StreamFormat, Task
+from roost.relay.json_fields import value_of
+from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, HttpRequest, header_of
+from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, DETOKENIZE, MESSAGES, TOKENIZE, ModelIn, StreamFormat, Task
 from roost.relay.splice import Diverged, HeldRerun
 from roost.relay.stream_rules import server_continues
 from roost.service.telemetry.logs import get_logger
@@ -24,6 +24,8 @@ from roost.worker.engines.forward.response_relay import ResponseRelay, packed_em
 from roost.worker.engines.forward.schema_grammar import grammar_fields
 from roost.worker.engines.forward.server_quirks import (
     counting_all_choices,
+    hosted_tool_warnings,
+    output_fields,
     quirk_fields,
     relay_for,
     repeating_fields,
@@ -34,12 +36,13 @@ from roost.worker.engines.request_loop import PreparedCall, Translation, run_req
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume
 from roost.worker.engines.upstream.cache_salt import salt_fields
 from roost.worker.engines.upstream.client import Call, UpstreamClient
+from roost.worker.engines.upstream.engine_fields import is_checked
 from roost.worker.engines.upstream.errors import relayed_error
 from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
+from roost.worker.engines.upstream.queries import query
 from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, prefill_s, prompt_reuse, prompt_token_s, token_count
-from roost.worker.engines.upstream.tool_support import TOOLS_IGNORED, ignores_tools
 from roost.worker.engines.upstream.webp import may_need_png, png_fields
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
@@ -63,7 +66,7 @@ class Forwarder:
         # llama.cpp ends every stream with its timings.
         added = {} if self._traits.kind is ServerKind.LLAMA_CPP else request.usage_fields()
         trial = OptionTrial(self._rejected_options[request.route.path], added)
-        forwarded = _Forwarded(self._spec, self._client, self._traits, request, request_id, resume, trial, has_paused=paused is not None)
+        forwarded = _Forwarded(self._spec, self._client, self._traits, request, request_id, resume, trial)
         return run_request(self._client, self._traits, forwarded, paused)
 
 
@@ -82,10 +85,7 @@ class _Forwarded(Translation):
         request_id: str,
         resume: Resume | None,
         trial: OptionTrial,
-        *,
-        has_paused: bool,
     ) -> None:
-        self._has_paused = has_paused
         self._can_continue = request.http.can_continue and server_continues(traits.continues, request.route)
         if resume is not None and not (self._can_continue and resume.first_index < (request.max_tokens or math.inf)):
             resume = None
@@ -109,8 +109,11 @@ class _Forwarded(Translation):
         if not traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         quirks = {**quirk_fields(request, traits.kind), **tenant_priority_fields(request, self._spec)}
+        quirks |= output_fields(request, self._spec, traits.kind)
+        self._warnings = hosted_tool_warnings(request, self._spec, traits.kind)
+        if route.task is Task.GENERATE and request.offers_tools and is_checked(self._spec, traits.kind, route):
+            await traits.tools.check(request.given, self.request_id)
         if traits.kind is ServerKind.LLAMA_CPP:
-            self._check_tools()
             quirks = {**quirks, **await self._prompt_fields(quirks)}
         if self._spec.engine == LLAMA_SERVER:
             quirks = {**quirks, **await grammar_fields(request, quirks)}
@@ -129,20 +132,11 @@ class _Forwarded(Translation):
         outgoing.prefers_rerun = request.prefers_rerun and self.resume is None
         return PreparedCall(route, outgoing, relay, self._slot_text(), request.origin)
 
-    def _check_tools(self) -> None:
-        request = self._request
-        if request.route is MESSAGES and self._spec.template_lacks_tools and request.offers_tools:
-            raise NotServedHere(f"{self._spec.name} has no tools", f"forward to {CHAT.path}")
-        if request.route is CHAT and ignores_tools(self._spec, lambda name: request.field(name, object)) and not self._warnings:
-            self._warnings = ((WARNING_HEADER, TOOLS_IGNORED),)
-            if not self._has_paused:
-                get_logger().warning("tools_ignored", model=self._spec.name, request_id=self.request_id, why=TOOLS_IGNORED)
-
     async def _prompt_fields(self, replaced: Mapping[str, object]) -> Mapping[str, object]:
         """Return the fields that restate what llama.cpp cannot read in a prompt: a suffix, and WebP pictures. Raises InvalidField."""
         request = self._request
         if request.route is COMPLETIONS and (suffix := request.field("suffix", object)) not in (None, ""):
-            tokens = value_of(await self._query(TOKENIZE, MARKS_QUERY), "tokens", list) or []
+            tokens = value_of(await query(self._client, TOKENIZE, MARKS_QUERY, self.request_id), "tokens", list) or []
             return suffix_fields(request.field("prompt", object), suffix, marks_among(tokens))
         if may_need_png(self._spec, request.http.body):
             return await png_fields(replaced.get("messages") or request.field("messages", object))
@@ -244,21 +238,11 @@ class _Forwarded(Translation):
             if is_text:
                 texts += map(str, parts)
                 continue
-            text = value_of(await self._query(DETOKENIZE, {"tokens": list(parts)}), "content", str)
+            text = value_of(await query(self._client, DETOKENIZE, {"tokens": list(parts)}, self.request_id), "content", str)
             if text is None:
                 raise InvalidField("prompt", "must be text, or token ids of this model")
             texts.append(text)
         return "".join(texts)
-
-    async def _query(self, route: Route, fields: Mapping[str, object]) -> Fields:
-        """Ask the server's tokenizer. Return no fields if it rejects the request. Raises EngineFailed."""
-        body = join_object({name: raw(value) for name, value in {"model": self._server.model, **fields}.items()})
-        call = self._client.call(route, HttpRequest(route.path, body), self.request_id, StreamParser(route.stream))
-        with call:
-            while not call.is_ended:
-                await call.read()
-        status, _, response = call.result() or (0, (), b"")
-        return split_object(response) if status == 200 else {}
 
     async def _final_chunks(self, request: UpstreamBody, call: Call[ResponseRelay]) -> list[HttpChunk]:
         """Finish a response. Return its body in chunks unless it was streamed. Raises if it is truncated or the server failed."""

@@ -31,7 +31,7 @@ async def grammar_fields(request: UpstreamBody, replaced: Mapping[str, object]) 
     if request.route not in (COMPLETIONS, LLAMA_COMPLETION, INFILL):
         return {}
     schema = replaced.get("json_schema", request.field("json_schema", dict))
-    grammar = request.field("grammar", str)
+    grammar = replaced.get("grammar") or request.field("grammar", str)
     if grammar or schema is None:
         return {}
     field = "response_format" if "json_schema" in replaced else "json_schema"

@@ -11,9 +11,23 @@ from msgspec import Raw
 
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
+from roost.relay.hosted_tools import is_hosted_by_openai, skipped_tools_warning
 from roost.relay.llama_fields import chat_fields, completion_fields
+from roost.relay.messages import WARNING_HEADER, Headers
+from roost.relay.output_fields import needs_chat
 from roost.relay.priority import lowest_first_fields
-from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
+from roost.relay.routes import (
+    APPLY_TEMPLATE,
+    CHAT,
+    COMPLETIONS,
+    COUNT_TOKENS,
+    EMBEDDINGS,
+    INFILL,
+    LLAMA_COMPLETION,
+    MESSAGES,
+    RESPONSES,
+    Task,
+)
 from roost.relay.stream_rules import RANDOM_SEEDS
 from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, LlamaNativeRelay
@@ -22,7 +36,8 @@ from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMe
 from roost.worker.engines.forward.response_relay import ResponseRelay
 from roost.worker.engines.server_flags import adds_priorities
 from roost.worker.engines.upstream.cut_calls import without_cut_arguments
-from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.engine_fields import check_seed, fields_for_engine, is_checked
+from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.webp import WEBP_START
 
@@ -31,7 +46,26 @@ _DROPPED_FIELDS: Final = ("compaction", "container", "mcp_servers", "output_conf
 _DROPPED_CONTENT: Final = re.compile(rb'"type"\s*:\s*"document"|"is_error"\s*:\s*true')
 # What may change the prompt of a chat or completion on vLLM, although its tokenizer route ignores it.
 _UNCOUNTED_FIELDS: Final = ("documents", "reasoning_effort", "response_format", "suffix", "truncate_prompt_tokens")
-_VLLM_SETTINGS: Final = ("bad_words", "include_stop_str_in_output", "skip_special_tokens", "stop_token_ids", "use_beam_search")
+
+
+def output_fields(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> Mapping[str, object]:
+    """Return the fields to add, so that the server applies all that changes the output. Raises InvalidField or NotServedHere."""
+    route = request.route
+    if route.task is Task.GENERATE:
+        check_seed(spec, request.given)
+    if route not in (MESSAGES, RESPONSES):
+        return fields_for_engine(spec, kind, route, request.names, request.given)
+    if is_checked(spec, kind, route) and needs_chat(route, [name for name in request.names if request.is_set(name)]):
+        raise NotServedHere(f"the server reads some fields of this request only in a chat, not on {route.path}", f"forward to {CHAT.path}")
+    return {}
+
+
+def hosted_tool_warnings(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> Headers:
+    """Return the warning for a Responses request with hosted tools that the server skips. Raises InvalidField if it has no others."""
+    if request.route is not RESPONSES or not is_checked(spec, kind, RESPONSES) or any("--tool-server" in word for word in spec.args):
+        return ()
+    warning = skipped_tools_warning(request.field("tools", list) or [], request.given("tool_choice"), is_hosted_by_openai)
+    return ((WARNING_HEADER, warning),) if warning else ()
 
 
 def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object]:
@@ -52,13 +86,10 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
     if route in (MESSAGES, COUNT_TOKENS) and WEBP_START in request.http.body:
         raise NotServedHere("only a chat's WebP pictures are converted", f"forward to {CHAT.path}")
     if route is CHAT:
-        return {**chat_fields(lambda name: request.field(name, object)), **_history_fields(request)}
+        return {**chat_fields(request.given), **_history_fields(request)}
     if route is APPLY_TEMPLATE:
         return _history_fields(request)
-    if route is COMPLETIONS:
-        fields = completion_fields(lambda name: request.field(name, object))
-        return {**fields, **_for_vllm_settings(request)} if request.http.has_generate_defaults else fields
-    return {}
+    return completion_fields(request.given) if route in PLAIN_PROMPT_ROUTES else {}
 
 
 def repeating_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object]:
@@ -78,19 +109,6 @@ def tenant_priority_fields(request: UpstreamBody, spec: ModelSpec) -> Mapping[st
     if priority is None or request.field("priority", object) is None or not adds_priorities(spec):
         return {}
     return {"priority": -priority if spec.preset == "vllm" else priority}
-
-
-def _for_vllm_settings(request: UpstreamBody) -> Mapping[str, object]:
-    """Return llama.cpp's fields for the settings from Triton's port that it would ignore. Raises InvalidField if it has none."""
-    for name in _VLLM_SETTINGS:
-        if request.field(name, object) is not None:
-            raise InvalidField(name, "is not supported by llama.cpp; remove it, or use another model")
-    min_tokens = request.field("min_tokens", float) or 0
-    if min_tokens <= 0 or request.ignores_eos:
-        return {}
-    if not 0 < request.max_tokens <= min_tokens:
-        raise InvalidField("min_tokens", "must be 0 or max_tokens on llama.cpp")
-    return {"ignore_eos": True}
 
 
 def _can_count(request: UpstreamBody, kind: ServerKind) -> bool:

@@ -14,8 +14,9 @@ from roost.cluster.errors import EngineFailed, InvalidField
 from roost.cluster.model_spec import ModelSpec
 from roost.relay.media import with_short_media
 from roost.relay.messages import Headers, HttpRequest
+from roost.relay.output_fields import standard_fields
 from roost.relay.prompt_reuse import PromptReuse
-from roost.relay.routes import EMBEDDINGS, Route
+from roost.relay.routes import CHAT, EMBEDDINGS, Route
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.interface import (
     NO_EMBEDDINGS,
@@ -39,12 +40,12 @@ from roost.worker.engines.request_loop import PreparedCall, Translation, run_req
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume
 from roost.worker.engines.upstream.cache_salt import salt_fields
 from roost.worker.engines.upstream.client import Call, UpstreamClient
+from roost.worker.engines.upstream.engine_fields import check_seed, fields_for_engine, is_checked
 from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_response
 from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.engines.upstream.sse import StreamParser
-from roost.worker.engines.upstream.tool_support import TOOLS_IGNORED, ignores_tools
 from roost.worker.engines.upstream.webp import may_need_png, png_fields
 
 _END: Final = Chunk(is_done=True)
@@ -149,8 +150,8 @@ class Generator:
             raise InvalidField("prompt", "is empty; there is nothing to continue")
         resume, paused = split_resume(resume)
         request = self.build_request(prompt, sampling, resume)
-        if ignores_tools(self.spec, request.body.get) and paused is None:
-            get_logger().warning("tools_ignored", model=self.spec.name, request_id=sampling.request_id, why=TOOLS_IGNORED)
+        if sampling.prefers_rerun and not sampling.has_penalties:  # or the seed may be the worker's
+            check_seed(self.spec, request.body.get)
         if resume is not None and resume.first_index >= sampling.max_tokens:
             return _end_at_limit(request)
         return run_request(self.client, self.traits, _Generated(self, prompt, sampling, resume, request), paused)
@@ -162,7 +163,19 @@ class Generator:
     def build_request(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
         """Build a generation's request for this kind of server. Raises InvalidField."""
         request = self.dialect.build_request(prompt, sampling, resume)
+        if isinstance(prompt, Chat) and prompt.options:
+            request = replace(request, body={**request.body, **self._option_fields(prompt, sampling)})
         return replace(request, body={**request.body, **fields_for(self.traits.kind, request, sampling)})
+
+    def _option_fields(self, chat: Chat, sampling: Sampling) -> Mapping[str, object]:
+        """Return the fields with which the server applies a chat's options. Raises InvalidField."""
+        options = dict(chat.option_values())
+        names = list(options)
+        if sampling.max_tokens_is_explicit:
+            options["max_tokens"] = sampling.max_tokens
+        standard = {name: value for name, value in standard_fields(CHAT, names, options.get).items() if value is not None}
+        options |= standard
+        return {**standard, **fields_for_engine(self.spec, self.traits.kind, CHAT, [*names, *standard], options.get)}
 
     def trial(self, route: Route, body: Mapping[str, object], owner: str) -> OptionTrial:
         """Begin the attempts to send `body`, with the salt of its owner's prefix cache."""
@@ -218,6 +231,8 @@ class _Generated(Translation):
         if isinstance(parser, _Generation) and self._request.is_rerun and not parser.request.is_rerun:  # it differed before a pause
             self._use(self._direct)
         model, request = self._model, self._request
+        if request.body.get("tools") and is_checked(model.spec, model.traits.kind, request.route):
+            await model.traits.tools.check(request.body.get, self.request_id)
         self._run = parser if isinstance(parser, _Generation) else _Generation(model.client.name, request, self._sampling, self._earlier)
         text = b""
         if model.traits.slots is not None:

@@ -23,6 +23,7 @@ from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server, ServerKind
 from roost.worker.engines.upstream.slots import SlotPool
+from roost.worker.engines.upstream.tool_support import ToolSupport
 from roost.worker.engines.upstream.unmanaged_cache import UnmanagedCache
 from roost.worker.engines.upstream.watch import ServerWatch
 
@@ -57,7 +58,8 @@ class OpenAIModel:
         if unmanaged_cache is None and slots is None and self._kind is ServerKind.LLAMA_CPP:
             unmanaged_cache = UnmanagedCache(is_new=spec.engine in (COMMAND, LLAMA_SERVER))
         self._unmanaged_cache = unmanaged_cache
-        traits = ServerTraits(dialect.fingerprint, dialect.continues, slots, dialect.can_chat, self._kind, unmanaged_cache)
+        tools = ToolSupport(spec, self._upstream, self._kind)
+        traits = ServerTraits(dialect.fingerprint, dialect.continues, tools, slots, dialect.can_chat, self._kind, unmanaged_cache)
         self._forwarder = Forwarder(spec, self._upstream, traits)
         self._generator = Generator(spec, self._upstream, traits, dialect)
 

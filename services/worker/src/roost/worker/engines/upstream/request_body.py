@@ -16,11 +16,12 @@ from msgspec import Raw
 
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec
-from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, SAMPLING_FIELDS, RequestSettings
+from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, NO_SETTINGS, SAMPLING_FIELDS, RequestSettings
 from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of
 from roost.relay.media import with_short_media
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
 from roost.relay.multipart import find_field
+from roost.relay.output_fields import standard_fields
 from roost.relay.routes import (
     CHAT,
     COMPLETIONS,
@@ -101,8 +102,10 @@ class UpstreamBody:
             self._fields = fields = split_object(bytes(fields[COUNTED_REQUEST])) if self.is_count else fields
             _check_reserved(fields)
             _check_stream(fields)
+            _standardize(fields, route, settings)
             if settings and (self.is_count or route not in (TOKENIZE, DETOKENIZE)):
                 _apply_settings(fields, settings, route)
+                _standardize(fields, route, NO_SETTINGS)  # the settings may use other names too
             if route.max_tokens_fields:
                 self._apply_limits(spec)
             # llama.cpp would return no tokens for "prompt".
@@ -179,6 +182,10 @@ class UpstreamBody:
         """Return a field's value, or None if it is absent."""
         return value_of(self._fields, name, object)
 
+    def is_set(self, name: str) -> bool:
+        """Return whether a field is present and not null."""
+        return is_set(self._fields, name)
+
     @property
     def names(self) -> Collection[str]:
         """The names of the request's fields."""
@@ -246,6 +253,22 @@ def _allows_continuing(settings: RequestSettings, spec: ModelSpec) -> bool:
     return all(name in SAMPLING_FIELDS or (name == "stop" and continues_at_stop_strings(spec.engine)) for name in settings.fields)
 
 
+def _standardize(fields: Fields, route: Route, settings: RequestSettings) -> None:
+    """Give the fields their standard names, apart from those that the settings remove. Raises InvalidField."""
+    if route.task is not Task.GENERATE or route.path in TRANSLATED_PATHS:
+        return
+    names = [name for name in fields if name not in settings.removed]
+    _change(fields, standard_fields(route, names, lambda name: value_of(fields, name, object)))
+
+
+def _change(fields: Fields, changes: Mapping[str, object]) -> None:
+    for name, value in changes.items():
+        if value is None:
+            fields.pop(name, None)
+        else:
+            fields[name] = raw(value)
+
+
 def _apply_settings(fields: Fields, settings: RequestSettings, route: Route) -> None:
     changes = settings.changes(lambda name: value_of(fields, name, object))
     if route.task in (Task.EMBED, Task.RERANK):
@@ -255,11 +278,7 @@ def _apply_settings(fields: Fields, settings: RequestSettings, route: Route) -> 
             changes[route.max_tokens_fields[0]], changes[name] = changes[name], None
     for name in [name for name in fields if name.lower() in changes]:  # Go servers match field names in any case
         del fields[name]
-    for name, value in changes.items():
-        if value is None:
-            fields.pop(name, None)
-        else:
-            fields[name] = raw(value)
+    _change(fields, changes)
     if (settings.system or settings.messages) and (messages := value_of(fields, "messages", list[Raw])):
         fields["messages"] = raw(settings.with_opening(messages, _role_of, lambda role, text: raw({"role": role, "content": text})))
 
