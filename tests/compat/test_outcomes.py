@@ -11,7 +11,6 @@ from stored_releases import FIXTURES, old_release
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("outcomes")]
 # Where 0.4.0 had broken a program for 0.3.0, or gave a wrong result: a part of the step's text, and what must hold instead.
 CORRECTED = {
-    '"tool_choice": {"type": "auto"}': {"status 200"},
     '"tool_choice": "required"': {"status 400", '.error.param = "tool_choice"'},
     '"function_call": "none"': {"status 200"},
     '"suffix": "\\n"': {"status 200"},
@@ -23,6 +22,8 @@ CORRECTED = {
     "remove short": {"exit 0", "downloads a b"},
     "remove org/b-GGUF:Q8_0 --cluster": {"exit 0", "downloads a b"},
 }
+# Earlier releases answered these without the tools, which the model's template cannot show.
+UNSEEN_TOOLS = {part: {"status 400", '.error.param = "tools"'} for part in ('"properties": {}}}}]}', '"tool_choice": {"type": "auto"}')}
 
 
 def record(release, folder):
@@ -46,6 +47,7 @@ def found(tmp_path_factory):
 @pytest.mark.parametrize(("release", "corrected"), [("35c4bdde", CORRECTED), ("564f949a", {})], ids=["35c4bdde", "564f949a"])
 def test_each_request_and_command_has_its_recorded_outcome(found, release, corrected):
     recorded = json.loads((FIXTURES / release / "outcomes.json").read_text())["outcomes"]
+    corrected = corrected | UNSEEN_TOOLS
     lost = {}
     for step, facts in recorded.items():
         wanted = next((instead for part, instead in corrected.items() if part in step), set(facts))

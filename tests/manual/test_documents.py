@@ -149,11 +149,12 @@ def test_the_readme_grpc_call_names_a_worker_and_completes(command: str, running
 @pytest.mark.xdist_group("make run")
 @needs_real_model
 @pytest.mark.timeout(900)
-def test_the_first_model_takes_tools_and_the_fields_that_agents_and_benchmarks_send(running: Running) -> None:
+def test_the_first_model_rejects_tools_and_takes_the_other_fields_that_agents_and_benchmarks_send(running: Running) -> None:
     chat = {"model": MODEL, "temperature": 0, "messages": [{"role": "user", "content": "What is the capital of France?"}]}
     tool = {"type": "function", "function": {"name": "read", "parameters": {"type": "object", "properties": {}}}}
     with httpx.Client(base_url=f"http://{running[1]['GATEWAY']}/v1", timeout=HANG_TIMEOUT_S, trust_env=False) as http:
-        agent = http.post("/chat/completions", json={**chat, "tools": [tool], "max_tokens": 32_000, "stop": "."}).raise_for_status()
+        assert http.post("/chat/completions", json={**chat, "tools": [tool]}).json()["error"]["param"] == "tools"
+        agent = http.post("/chat/completions", json={**chat, "max_tokens": 32_000, "stop": "."}).raise_for_status()
         benchmark = http.post("/chat/completions", json={**chat, "ignore_eos": True, "max_tokens": 30}).raise_for_status()
         assert agent.json()["usage"]["completion_tokens"] > 0
         assert benchmark.json()["usage"]["completion_tokens"] == 30

@@ -9,6 +9,7 @@ from tiny_gguf import write_tiny_gguf
 pytestmark = [pytest.mark.slow, ONE_AT_A_TIME, needs_xllamacpp]
 # The vocabulary takes a token for each character. A quarter of each message gives about as many tokens as a real tokenizer would.
 TEMPLATE = (
+    "{% for tool in tools or [] %}{{ tool.function.name }} {% endfor %}"
     "{% for m in messages %}{{ m.role }} "
     "{% if m.content is string %}{{ m.content[:((m.content | length) / 4) | int] }}{% endif %} {% endfor %}"
     "{% if add_generation_prompt %}assistant{% endif %}"

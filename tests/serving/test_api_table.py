@@ -67,7 +67,8 @@ COMPARED = ("messages", "tools", "tool_choice", "response_format", "max_tokens",
 def respond(call):
     """Answer a chat with two tokens, or with a call if it offers tools. Like vLLM, count in every event if that is asked for."""
     if call.path == "/tokenize" and "messages" in call.request_seen.json and call.server.owner in ("vllm", "sglang"):
-        return call.reply({"count": 9, "max_model_len": 8, "tokens": [1] * 9})
+        count = 9 + 20 * len(call.request_seen.json.get("tools", ()))
+        return call.reply({"count": count, "max_model_len": 8, "tokens": [1] * count})
     if call.path != "/v1/chat/completions":
         return call.reply({"error": {"message": "no such route"}}, 404)
     request = call.request_seen.json
@@ -255,7 +256,7 @@ def test_an_error_has_the_same_reason(roost, model, messages, fields, reason):
 
 @pytest.mark.parametrize("model", [*REAL, "simulated", "vllm"])
 def test_a_count_of_tokens_is_that_of_the_chat(client, model):
-    options = {} if model == "simulated" else {"tools": [tool("read", "Reads.", FLAG)]}
+    options = {} if model in ("simulated", "vllm") else {"tools": [tool("read", "Reads.", FLAG)]}
     assert client.count_tokens(model, HELLO, **options) == client.chat(model, HELLO, max_tokens=1, **options).usage.prompt_tokens
 
 

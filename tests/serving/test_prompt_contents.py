@@ -47,7 +47,7 @@ def roost(request, tmp_path_factory):
     catalogue += '[models.plain.variants.drops]\nremoved = ["tools", "tool_choice"]\n'
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", SEARCH_PATH)
-        with example_cluster(folder, f'{catalogue}[groups.any]\nmodels = ["plain", "coder"]\n') as cluster:
+        with example_cluster(folder, f'{catalogue}[groups.any]\nmodels = ["plain", "mentions", "coder"]\n') as cluster:
             yield cluster
 
 
@@ -153,6 +153,7 @@ def test_only_a_template_with_tools_advertises_them_and_gets_a_groups_tools(roos
     assert ["tools" in each["capabilities"] for each in shown] == [False, True]
     assert shown[0]["model_info"]["general.architecture"] == "llama"
     assert shown[0]["model_info"]["llama.context_length"] == shown[0]["model_info"]["roost.context_length"]
+    ok(post(roost, CHAT, "mentions", messages=HELLO, max_tokens=1))  # only its server knows that it has none
     assert ok(post(roost, CHAT, "any", **OFFERS[CHAT][0]))["model"] == "coder"
 
 

@@ -76,8 +76,10 @@ def failure_kind_of(error: RoostError) -> FailureKind | None:
 
 def is_model_failure(error: RoostError, kind: FailureKind | None) -> bool:
     """Return whether a worker's error is a reason to try another model of a group. A drain or a migration is not."""
-    if isinstance(error, InvalidField) and _names_missing_ability(str(error)):
-        return True
+    if isinstance(error, InvalidField):
+        is_unapplied = error.field in ("tools", "tool_choice") or "not supported by" in error.problem
+        if is_unapplied or _names_missing_ability(str(error)):
+            return True
     return kind in _MODEL_FAILURES and not isinstance(error, StaleAttempt)
 
 

@@ -305,7 +305,7 @@ def _pattern_fields(engine: Engine, name: str, kind: str, value: object) -> dict
         return {"ebnf" if engine is _SGLANG else "grammar": value}
     if kind == "regex" and engine is _SGLANG:
         return {"regex": value}
-    raise InvalidField(name, f"is a {kind}, which {engine.value} does not support; send a JSON schema in response_format, or a grammar")
+    raise InvalidField(name, f"is a {kind}, which is not supported by {engine.value}; send a JSON schema in response_format, or a grammar")
 
 
 def _constraint(name: str, value: object) -> tuple[str, object] | None:
