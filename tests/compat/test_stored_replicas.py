@@ -3,18 +3,27 @@
 import fcntl
 import hashlib
 import json
+import os
+import sys
 from contextlib import closing
 
+import httpx
 import pytest
 from engine_subjects import needs_xllamacpp
 from foreground import eventually
+from hang_timeout import HANG_TIMEOUT_S
+from local_cluster import LocalCluster
 from serve_process import serving
+from server_worker import STAND_IN
+from stand_in_gpus import StandInGpus
 from stored_releases import FIXTURES, assert_same, output_tokens, private_copy, read_database
 from stub_hub import stub_hub
+from unique_ports import free_port
 
 from roost.cli.enrolment.state import FirstMachineConfig, JoinedMachineConfig, StateFolder
 from roost.placement.recording.reader import RecordingReader
 from roost.v1 import records_pb2
+from roost.v1.messages_pb2 import MODEL_PHASE_READY
 from roost.worker.hosting.ram_ledger import RamLedger
 from roost.worker.model_files.download.hub_revisions import recorded_revisions
 
@@ -54,6 +63,34 @@ def test_a_pulled_model_keeps_its_commit_and_records_after_the_hub_has_moved(fil
             eventually(lambda: PULLED_MODEL in served.models())
             assert output_tokens(served.complete(PULLED_MODEL))
     assert {each.read_bytes() for each in (tmp_path / "store").rglob("*.gguf")} == {weights}
+
+
+@pytest.mark.slow
+def test_a_worker_brings_back_its_replicas_pins_and_grown_size_without_a_hub(files, tmp_path, monkeypatch, dead_address):
+    def ready_replicas():
+        models = [model for worker in cluster.state().workers for model in worker.report.models]
+        return {model.name: [each.pinned for each in model.replicas or [model] if each.phase == MODEL_PHASE_READY] for model in models}
+
+    # The stand-in for vLLM takes 4 GB beside its KV cache.
+    (program := tmp_path / "vllm").write_text(f'#!/bin/sh\nexec "{sys.executable}" -I -S "{STAND_IN}" 0 "$@" kv=4000000000,131072,131072\n')
+    program.chmod(0o700)
+    StandInGpus(tmp_path / "gpus", [24 * 10**9] * 2, llama_cpp=False).install(monkeypatch)
+    folder = files / "servers"
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.defpath}")
+    monkeypatch.setenv("HF_HOME", str(folder / "cache/hub"))
+    monkeypatch.setenv("HF_ENDPOINT", f"http://{dead_address}")
+    cluster, port = LocalCluster(tmp_path, folder / "models.toml"), free_port()
+    try:
+        cluster.start_coordinator()
+        folders = f"--models-dir={folder / 'cache'}", f"--state-dir={folder / 'worker'}"
+        cluster.start_worker("w1", *folders, "--host-memory=20GB", "--no-vllm-spare")
+        cluster.start_gateway(port)
+        eventually(lambda: ready_replicas() == {"a": [False], "pair": [True, True]})
+        body = {"model": "a", "prompt": "a b c", "max_tokens": 2}
+        response = httpx.post(f"http://127.0.0.1:{port}/v1/completions", json=body, timeout=HANG_TIMEOUT_S, trust_env=False)
+        assert json.loads(response.json()["choices"][0]["text"])["cache_tokens"] >= ANSWERS["long_prompt_tokens"]
+    finally:
+        cluster.stop()
 
 
 def test_roosts_own_hub_revisions_have_their_files(files):

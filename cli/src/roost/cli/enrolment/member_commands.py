@@ -15,6 +15,8 @@ from roost.cli.certificates import utc_text
 from roost.cli.enrolment.arguments import CLUSTER_DIR, ClusterDir, duration_s, state_folder
 from roost.cli.enrolment.join_token import JOIN_PREFIX
 from roost.cli.options import AsJson, examples
+from roost.cli.output.table import Table
+from roost.cli.output.tables import console_for_stdout
 from roost.cli.runner import Json, print_json, print_secret, require_extras, run
 from roost.cluster.errors import InvalidField
 
@@ -125,7 +127,7 @@ def _print_rows(key: str, columns: Sequence[str], rows: Sequence[Sequence[str]],
         objects: list[Json] = [dict(zip(columns, row, strict=True)) for row in rows]
         print_json({key: objects})
         return
-    lines = [[column.upper() for column in columns], *rows]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    for line in lines:
-        print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
+    shown = Table([column.upper() for column in columns], is_compact=True)
+    for row in rows:
+        shown.add_row(*row)
+    console_for_stdout().print(shown)
