@@ -68,6 +68,11 @@ class RecordSender:
                 self.spool.add(self._batch)
             self._batch, self._records = RecordBatch(source=self._batch.source, sequence=self._batch.sequence + 1), 0
 
+    def send_now(self) -> None:
+        """Send the records so far without waiting for the next tick."""
+        self._seal()
+        self._is_due.set()
+
     def new_request(self) -> AddRecordsRequest:
         """Return a request to which the batches are added. It is not sent if it stays empty."""
         return AddRecordsRequest()

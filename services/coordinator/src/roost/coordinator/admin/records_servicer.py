@@ -157,7 +157,10 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
         if not self._leadership.is_leading or self._config.problem:
             self._reachable_since = now
         before = now - LOST_AFTER_S
-        if self._reachable_since < before and await self._config.transact(partial(silent_since, before=before)):
+        if self._reachable_since >= before:
+            return
+        silent = await self._config.transact(partial(silent_since, before=before))
+        if silent:
             async with self._writing:
                 await self._config.transact(partial(count_silent, before=before, now=now), writes=True)
 

@@ -60,7 +60,7 @@ class Generations:
         self._calls = ClusterCalls(client, model_limits.directory, tenant_limits.tenants, limits, clock)
         self._clock = clock
 
-    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent]:  # noqa: C901, PLR0912 - one generator for every token
+    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent]:  # noqa: C901, PLR0912, PLR0915 - one generator for every token
         """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
 
         Raises that method's errors, and the gateway's own NoCapacity, NotAllowed, QuotaExceeded, ServerStopping and TenantLimit.
@@ -94,6 +94,8 @@ class Generations:
                             admission.end_if_waiting(served)
                         if served.tokens and served.first_token_s < 0:
                             self.reporter.record_first_token(served)
+                        if served.tokens >= served.report_at_tokens:
+                            self.reporter.report_fast_stream(served, admission.running)
                         if served.inference_span is not None:
                             served.inference_span.observe(event)
                         yield event

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import time
 from collections import deque
@@ -27,6 +28,7 @@ from roost.service.telemetry.labels import OTHER
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.tracing import Spans, trace_id
 
+EARLY_REPORT_S: Final = 0.1  # between two reports out of turn, each of which costs the database a transaction
 _UNANSWERED: Final = (GAVE_UP, CallTimedOut.reason.lower())
 _CUT_SHORT: Final = (*NOT_FAILED, *_UNANSWERED)  # outcomes that the model's server is not to blame for
 
@@ -47,6 +49,7 @@ class RequestReporter:
         self._clock = clock
         self._log = get_logger().bind()  # an unbound logger is assembled again for every line
         self._rates = OutputRates()
+        self._next_early_report = -math.inf
 
     def record_start(self, served: ServedRequest) -> None:
         served.begin_span(self._spans)
@@ -123,13 +126,27 @@ class RequestReporter:
         for served in running:
             calls.setdefault(served.mark, []).append(served)
         for mark, parts in calls.items():
-            if not mark.run_id and now - parts[0].began_at < REPORT_RUNNING_S:
-                continue
-            ended = parts[0].runs_of_call
-            run = joined_run([*(self._run_of(each, "cancelled", now) for each in parts), *(ended or ())])
-            if mark.run_id or run.used.prompt_tokens or run.used.output_tokens:
-                lost = run._replace(outcome=GATEWAY_LOST, error="", mark=mark)
-                self.recorder.report_running(lost, mark, "" if ended is None else ended.route)
+            if mark.run_id or now - parts[0].began_at >= REPORT_RUNNING_S:
+                self._report(self.recorder, parts, now)
+
+    def report_fast_stream(self, served: ServedRequest, running: Iterable[ServedRequest]) -> None:
+        """Report a stream at once, because most of its output has come since its last report."""
+        served.report_at_tokens, now = 2 * served.tokens, self._clock()
+        if self.recorder is None or served.is_whole or now < self._next_early_report or not self.recorder.takes_reports:
+            return
+        self._next_early_report = now + EARLY_REPORT_S
+        self._report(self.recorder, [each for each in running if each.mark is served.mark] or [served], now)
+        self.recorder.send_now()
+
+    def _report(self, recorder: RequestRecorder, parts: Sequence[ServedRequest], now: float) -> None:
+        """Report one request, given its running generations."""
+        mark, ended = parts[0].mark, parts[0].runs_of_call
+        run = joined_run([*(self._run_of(each, "cancelled", now) for each in parts), *(ended or ())])
+        if mark.run_id or run.used.prompt_tokens or run.used.output_tokens:
+            lost = run._replace(outcome=GATEWAY_LOST, error="", mark=mark)
+            recorder.report_running(lost, mark, "" if ended is None else ended.route)
+        for each in parts:
+            each.report_at_tokens = max(each.report_at_tokens, 2 * each.tokens)
 
     def _run_of(self, served: ServedRequest, outcome: str, now: float) -> EndedRun:
         """Describe a generation as if it ended now."""

@@ -40,6 +40,7 @@ DEADLINE_ROUNDING: Final = 0.01  # gRPC rounds a timeout up to 3 digits
 TRANSIT_S: Final = 0.05  # that a request may take to get here, beyond what its cancel takes
 LONG_WAIT_S: Final = 10.0  # a caller who leaves after this long without output has given up
 STALLED_S: Final = 30.0
+FIRST_REPORT_TOKENS: Final = 128  # a stream is reported before its turn once it has this many, and twice those of its last report
 _QUOTED_OBJECT: Final = re.compile(r"""\{\s*["'].*""", re.DOTALL)  # and all that follows it
 _WAITS: Final = (WAITING, Phase.QUEUED.value, Phase.LOADING.value)
 
@@ -117,6 +118,7 @@ class ServedRequest:
         self._is_joined = request.is_joined or is_call_joined.get()
         self._output_at, self._tokens_seen = now, 0
         self.tokens = 0
+        self.report_at_tokens = FIRST_REPORT_TOKENS
         self.resumes = 0  # after a failure or a migration
         self.was_preempted = False  # that ended its last attempt
         self.rejection = ""  # the outcome, if the model server has answered with an error
