@@ -71,6 +71,9 @@ def test_a_stream_is_whole_and_right_or_an_error_and_a_deterministic_one_always_
     reached, results = threading.Semaphore(0), {}
 
     def script(call):
+        if call.path == "/tokenize":
+            call.reply({}, 404)
+            return
         request = call.request_seen.json
         kind, is_greedy, cut = cases[int(request["messages"][0]["content"])]
         deltas, stream_id = deltas_of(kind, "" if is_greedy or not killed.is_set() else "Other"), uuid.uuid4().hex

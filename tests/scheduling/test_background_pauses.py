@@ -60,10 +60,10 @@ def roost(server, tmp_path_factory):
         yield roost
 
 
-def pieces(roost, name):
+def pieces(roost, name, **fields):
     with (
         httpx.Client(base_url=roost.http.base_url, timeout=HANG_TIMEOUT_S, trust_env=False) as http,
-        http.stream("POST", CHAT, json=FLEX | {"stream": True}) as response,
+        http.stream("POST", CHAT, json=FLEX | {"stream": True, **fields}) as response,
     ):
         for line in response.iter_lines():
             if line.startswith("data: {"):
@@ -82,6 +82,24 @@ def test_text_flows_and_goes_on_from_where_it_gave_way(roost, server):
         received += [next(stream) for _ in range(start + 20 - len(received))]
     counter.ends.set()
     assert is_counting([*received, *stream])
+
+
+def test_a_seeded_request_starts_again_after_each_stop_and_finishes(roost, server):
+    server.script = counter = Counter()
+    with ThreadPoolExecutor() as pool:
+        whole = pool.submit(list, pieces(roost, "content", seed=7))
+        for _ in range(3):
+            assert counter.next_run() == 0
+            ok(roost.chat("m"))
+        assert counter.next_run() == 0
+        chat = pool.submit(roost.chat, "m")
+        with pytest.raises(TimeoutError):
+            chat.result(0.5)
+        counter.ends.set()
+        assert is_counting(whole.result())
+        ok(chat.result())
+    while not counter.runs.empty():  # a continuation, if the last run has ended before it caught up
+        assert counter.next_run() > 0
 
 
 def test_output_that_cannot_be_continued_is_rerun_and_may_finish_after_three_stops(roost, server):

@@ -56,7 +56,7 @@ def test_a_response_that_was_stopped_three_times_equals_an_undisturbed_one(tmp_p
         record = roost.record("flex")
     assert record.is_background
     assert record.prompt_tokens == undisturbed["usage"]["prompt_tokens"]
-    assert record.output_tokens == 1500 or (record.is_estimate and record.output_tokens > 1500)  # with a run that was lost
+    assert record.output_tokens == 1500  # a run that was lost does not count
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import json
 import pytest
 from generation_stages import generations_over
 
-from roost.client import Accepted, Phase, Progress, Scheduled, Token
+from roost.client import Accepted, Completed, FinishReason, Phase, Progress, Scheduled, Timings, Token, Usage
 from roost.client.codec import decision_from_wire
 from roost.cluster.errors import NoCapacity, NotAllowed, ServerStopping, TenantLimit
 from roost.gateway.records.meter import Meter
@@ -95,6 +95,16 @@ def test_output_that_was_held_and_then_dropped_is_estimated(gives_way):
         meter.preempted(6.0, is_kept=False, is_stream=True)
     used = meter.used("a prompt", 0, -1.0, 60.0 if gives_way else 6.0, has_failed=False, tokens_per_s=10.0, is_held=True)
     assert (used.output_tokens, used.is_estimate) == (60, True)
+
+
+def test_output_that_is_generated_again_after_a_stop_is_charged_once():
+    meter = Meter(0.0)
+    meter.add(SCHEDULED, 0.0)
+    meter.add(Progress(Phase.DECODE), 1.0)
+    meter.preempted(6.0, is_kept=False, is_stream=True)
+    meter.add(Completed(FinishReason.STOP, Usage(5, 100), Timings(), None), 20.0)
+    used = meter.used("a prompt", 100, 19.0, 20.0, has_failed=False, tokens_per_s=10.0, is_held=True)
+    assert (used.output_tokens, used.is_estimate) == (100, False)
 
 
 def test_a_stream_that_gives_way_during_its_prefill_is_not_charged_for_output():

@@ -98,7 +98,7 @@ class Meter:
             self._since, self._is_loading = now, self._is_loading or phase is Phase.LOADING
 
     def preempted(self, now: float, *, is_kept: bool, is_stream: bool) -> None:
-        """Note that the current attempt has given way. Unless its output `is_kept`, that is counted in addition.
+        """Note that the current attempt has given way. Unless its output `is_kept`, that counts if the request never completes.
 
         Only for a stream does the worker know when the prefill has ended.
         """
@@ -162,7 +162,7 @@ class Meter:
                 output_tokens = tokens or estimates.unseen_tokens(prompt, ran_s, tokens_per_s, max_tokens, is_held=is_held)
                 counts = self._estimate(prompt), 0, output_tokens
             is_estimate = any(counts)
-        if self._stopped_s:
+        if self._stopped_s and self.completed is None:  # a rerun that completes has counted the same tokens
             lost_tokens = estimates.unseen_tokens(prompt, self._stopped_s, tokens_per_s, max_tokens, is_held=True)
             counts, is_estimate = (counts[0] or self._estimate(prompt), counts[1], counts[2] + lost_tokens), True
         load_s = min(load_s, head_s - prefill_s)

@@ -11,7 +11,7 @@ from msgspec import Raw
 
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
-from roost.relay.hosted_tools import is_hosted_by_openai, skipped_tools_warning
+from roost.relay.hosted_tools import is_hosted_by_anthropic, is_hosted_by_openai, skipped_tools_warning
 from roost.relay.llama_fields import chat_fields, completion_fields
 from roost.relay.messages import WARNING_HEADER, Headers
 from roost.relay.output_fields import needs_chat
@@ -55,8 +55,12 @@ def output_fields(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> M
         check_seed(spec, request.given)
     if route not in (MESSAGES, RESPONSES):
         return fields_for_engine(spec, kind, route, request.names, request.given)
-    if is_checked(spec, kind, route) and needs_chat(route, [name for name in request.names if request.is_set(name)]):
+    if not is_checked(spec, kind, route):
+        return {}
+    if needs_chat(route, [name for name in request.names if request.is_set(name)]):
         raise NotServedHere(f"the server reads some fields of this request only in a chat, not on {route.path}", f"forward to {CHAT.path}")
+    if route is MESSAGES and any(map(is_hosted_by_anthropic, request.field("tools", list[dict[str, object]]) or ())):
+        raise NotServedHere("the server runs no hosted tools", f"forward to {CHAT.path}")
     return {}
 
 
