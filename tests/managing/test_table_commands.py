@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from roost.cli import simulate
 from roost.cli.app import build_app
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("table commands")]
 
@@ -72,11 +72,11 @@ def test_a_commands_tables_are_whole(cluster, monkeypatch, command):
         printed.append(table)
         return render(table, console, options)
 
-    printed, render, words = [], Table.__rich_console__, command.split()
+    printed, render, words = [], TextTable.__rich_console__, command.split()
     with monkeypatch.context() as patch:
         patch.chdir(cluster.folder)
         patch.setattr(sys, "argv", ["roost", *words])
-        patch.setattr(Table, "__rich_console__", record)
+        patch.setattr(TextTable, "__rich_console__", record)
         # `roost simulate` would replace this process with its own program.
         app, arguments = (simulate.build_app(), words[1:]) if words[0] == "simulate" else (build_app(words[0]), words)
         done = CliRunner().invoke(app, arguments, env={"ROOST_COORDINATOR": cluster.address})

@@ -11,7 +11,7 @@ from table_checks import WIDTHS, assert_whole, rendered
 
 import roost.cli
 from roost.cli.output import one_machine, tables
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 from roost.cli.top.drawing import render_page, render_screen
 from roost.cli.top.rows import gpu_rows, model_rows, worker_rows
 from roost.cli.top.view_state import ViewState
@@ -49,7 +49,7 @@ def drawn_table(rng):
         return "".join(rng.choices(string.ascii_lowercase + "-,.5界", k=rng.choice([1, 4, 9, 30, 128])))
 
     columns = [f"COLUMN {number}" for number in range(rng.randint(1, 10))]
-    table = Table(columns, right=columns[::3], optional=rng.sample(columns, len(columns) // 2), is_compact=rng.random() < 0.3)
+    table = TextTable(columns, right=columns[::3], optional=rng.sample(columns, len(columns) // 2), is_compact=rng.random() < 0.3)
     for _ in range(rng.randint(1, 3)):
         table.add_row(*(" ".join(word()[: rng.choice([6, 6, 128])] for _ in range(rng.choice([1, 1, 2, 6]))) for _ in columns))
     return table
@@ -61,7 +61,7 @@ def test_a_drawn_table_keeps_every_word_of_the_columns_that_it_does_not_name_as_
 
 
 def test_a_pipe_gets_every_column_and_each_name_in_one_piece():
-    table = Table(["NAME", "WHY", "SIZE"], optional=["SIZE"])
+    table = TextTable(["NAME", "WHY", "SIZE"], optional=["SIZE"])
     table.add_row("n" * 300, "a reason " * 100, "13.5 GB")
     tables.console_for(output := io.StringIO()).print(table)
     assert {"n" * 300, "13.5"} <= set(output.getvalue().split())

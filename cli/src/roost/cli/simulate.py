@@ -13,7 +13,7 @@ from typing import Annotated, NamedTuple, NoReturn
 
 import typer
 
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.typed_options import TypedCommand
 from roost.cluster.catalogue import ModelSpec
@@ -363,8 +363,8 @@ def _print(run: Run, cpu_s: float, *, is_json: bool, skew: Skew | None) -> None:
     )
 
 
-def _table(run: Run, summary: Summary) -> Table:
-    table = Table(("MEASURE", "VALUE"), right=("VALUE",))
+def _table(run: Run, summary: Summary) -> TextTable:
+    table = TextTable(("MEASURE", "VALUE"), right=("VALUE",))
     table.add_row("requests", f"{summary.requests:,}")
     table.add_row("served", f"{summary.success_rate:.2%}")
     if run.totals["open"]:

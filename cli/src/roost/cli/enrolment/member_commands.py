@@ -15,7 +15,7 @@ from roost.cli.certificates import utc_text
 from roost.cli.enrolment.arguments import CLUSTER_DIR, ClusterDir, duration_s, state_folder
 from roost.cli.enrolment.join_token import JOIN_PREFIX
 from roost.cli.options import AsJson, examples
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.runner import Json, print_json, print_secret, require_extras, run
 from roost.cluster.errors import InvalidField
@@ -127,7 +127,7 @@ def _print_rows(key: str, columns: Sequence[str], rows: Sequence[Sequence[str]],
         objects: list[Json] = [dict(zip(columns, row, strict=True)) for row in rows]
         print_json({key: objects})
         return
-    shown = Table([column.upper() for column in columns], is_compact=True)
+    shown = TextTable([column.upper() for column in columns], is_compact=True)
     for row in rows:
         shown.add_row(*row)
     console_for_stdout().print(shown)

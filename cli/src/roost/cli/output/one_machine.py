@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 from roost.cli.output.tables import (
     gpu_total_text,
     model_list,
@@ -24,7 +24,7 @@ from roost.cluster.names import printable
 from roost.cluster.worker_state import Liveness
 
 
-def without_workers(rows: Table) -> Table:
+def without_workers(rows: TextTable) -> TextTable:
     """Return a table without its WORKER column."""
     return rows.without("WORKER")
 
@@ -56,7 +56,7 @@ def machine_view(state: ClusterState) -> Group:
     return Group(*parts, *waiting_lines(state, "Requests that wait"))
 
 
-def machine_models_table(models: Sequence[ModelSnapshot]) -> Table:
+def machine_models_table(models: Sequence[ModelSnapshot]) -> TextTable:
     """Build a table with one row per model, which says whether it is loaded, and why it fails."""
     return model_list(models, ("STATE",), lambda snapshot: [_state_text(snapshot)])
 

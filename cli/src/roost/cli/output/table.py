@@ -38,7 +38,7 @@ class _Widths(NamedTuple):
 
 
 @dataclass(slots=True)
-class Table:
+class TextTable:
     """Rows of text. `right` and `optional` name columns, and may name some that it lacks. `is_compact`: no rule and no margins."""
 
     columns: Sequence[str]
@@ -53,7 +53,7 @@ class Table:
         texts = tuple(Text(cell) if isinstance(cell, str) else cell for cell, _ in zip(cells, self.columns, strict=True))
         self.rows.append(_Row(texts, style))
 
-    def without(self, *columns: str) -> Table:
+    def without(self, *columns: str) -> TextTable:
         """Return a copy that lacks these columns."""
         kept = [at for at, column in enumerate(self.columns) if column not in columns]
         rows = [_Row(tuple(row.cells[at] for at in kept), row.style) for row in self.rows]

@@ -11,7 +11,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.segment import Segment
 from rich.text import Text
 
-from roost.cli.output.table import UNLIMITED_WIDTH, Table
+from roost.cli.output.table import UNLIMITED_WIDTH, TextTable
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, PlannedStep, WorkerSnapshot
 from roost.cluster.gpu_status import SKIPPED_FOR_LOST_GPU
 from roost.cluster.memory.pool_use import gpu_names
@@ -74,9 +74,9 @@ def gpu_total_text(state: ClusterState) -> str:
     return "" if measured is None else f" · GPU {measured:.0%}"
 
 
-def table(*columns: str, right: Sequence[str] = (), optional: Sequence[str] = ()) -> Table:
+def table(*columns: str, right: Sequence[str] = (), optional: Sequence[str] = ()) -> TextTable:
     """Begin a table. A narrow terminal hides the `optional` columns, in this order."""
-    return Table(columns, right, optional)
+    return TextTable(columns, right, optional)
 
 
 def queued_total(state: ClusterState) -> int:
@@ -150,7 +150,7 @@ def _liveness(worker: WorkerSnapshot) -> Text:
     return Text(text, style=_STYLE_OF[worker.liveness])
 
 
-def workers_table(workers: Sequence[WorkerSnapshot]) -> Table:
+def workers_table(workers: Sequence[WorkerSnapshot]) -> TextTable:
     """Build a table with each worker's loaded models and queue. It has a GPU column only if a worker measures its GPUs."""
     gpu = ("GPU",) if any(worker.measured_gpu_utilization is not None for worker in workers) else ()
     numbers = ("AGE", "SLOTS", "QUEUE", "GPU")
@@ -178,7 +178,7 @@ def _unreachable_lines(workers: Sequence[WorkerSnapshot]) -> list[Text]:
     return [Text(line) for line in (*lines, f"To fix that, {REMEDY}.")] if lines else []
 
 
-def pools_table(workers: Sequence[WorkerSnapshot]) -> Table:
+def pools_table(workers: Sequence[WorkerSnapshot]) -> TextTable:
     """Build a table of memory use on GPU workers. Each worker gets one row for its host RAM and one row per GPU."""
     numbers = ("USED", "BUDGET", "OTHERS", "UTIL")
     new_table = table("WORKER", "POOL", "DEVICE", *numbers, "MODELS", right=numbers)
@@ -196,7 +196,7 @@ def pools_table(workers: Sequence[WorkerSnapshot]) -> Table:
     return new_table
 
 
-def tiers_table(workers: Sequence[WorkerSnapshot]) -> Table:
+def tiers_table(workers: Sequence[WorkerSnapshot]) -> TextTable:
     """Build a table of the workers' models, with one row per storage tier (such as on disk or downloading) that has any."""
     new_table = table("WORKER", "TIER", "SIZE", "MODELS", right=("SIZE",))
     for worker in workers:
@@ -228,7 +228,7 @@ def _waiting_line(label: str, counts: dict[str, int]) -> list[Text]:
     return [Text(f"{label}: {', '.join(truncate_names(waiting))}")] if waiting else []
 
 
-def models_table(models: Sequence[ModelSnapshot]) -> Table:
+def models_table(models: Sequence[ModelSnapshot]) -> TextTable:
     """Build a table with one row per model. It lists the workers that have a model, and those on which it fails."""
     fails = ("FAILS ON",) if any(snapshot.passed_over for snapshot in models) else ()
 
@@ -247,7 +247,7 @@ def listed_bytes(snapshot: ModelSnapshot) -> int:
     return snapshot.model.file_bytes or snapshot.model.size_bytes
 
 
-def model_list(models: Sequence[ModelSnapshot], columns: Sequence[str], cells_of: Callable[[ModelSnapshot], list[str]]) -> Table:
+def model_list(models: Sequence[ModelSnapshot], columns: Sequence[str], cells_of: Callable[[ModelSnapshot], list[str]]) -> TextTable:
     """Build a table of each model's names, engine and size, followed by `columns`. It marks simulated and unusable models."""
     new_table = table("MODEL", "ENGINE", "SIZE", *columns, right=("SIZE",), optional=("SIZE", "LOADING ON"))
     for snapshot in models:
@@ -277,7 +277,7 @@ def backoff_text(worker: PassedOverWorker) -> str:
     return f"{worker.worker_id} {when}: {printable(worker.why)}"
 
 
-def summary_table(workers: Sequence[WorkerSnapshot]) -> Table:
+def summary_table(workers: Sequence[WorkerSnapshot]) -> TextTable:
     """Build a table of each worker's request and cache counters since it started."""
     counts = ("REQUESTS", "HITS", "COLD", "JOINS", "LOADS", "EVICTED")
     new_table = table("WORKER", "LIVENESS", *counts, "READY MODELS", right=counts)
@@ -294,7 +294,7 @@ def summary_table(workers: Sequence[WorkerSnapshot]) -> Table:
     return new_table
 
 
-def planned_table(steps: Sequence[PlannedStep]) -> Table:
+def planned_table(steps: Sequence[PlannedStep]) -> TextTable:
     """Build a table of the model loads and migrations that the scheduler proposes, with their reasons and any results."""
     new_table = table("PLAN", "WORKER", "STEP", "WHY", "RESULT", optional=("PLAN",))
     for step in steps:

@@ -15,7 +15,7 @@ from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import AsJson, Timeout, examples
 from roost.cli.output.json_views import decision_json
 from roost.cli.output.one_machine import without_workers
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 from roost.cli.output.tables import backoff_text, console_for_stdout, percent_text, size_text, table
 from roost.cli.recordings import explain_from
 from roost.cli.runner import Json, print_json, print_stderr, run
@@ -132,7 +132,7 @@ def _decisions_from_file(file: Path, request_id: str) -> Sequence[ExplainedDecis
     return explained
 
 
-def recent_decisions_table(decisions: Sequence[ExplainedDecision]) -> Table:
+def recent_decisions_table(decisions: Sequence[ExplainedDecision]) -> TextTable:
     """Build a table of the scheduler's recent routing decisions, newest last."""
     result_table = table("AT (UTC)", "REQUEST", "MODEL", "WORKER", "ACTION", "WAITED", "OUTCOME", right=("WAITED",), optional=("AT (UTC)",))
     for each in decisions:
@@ -207,7 +207,7 @@ def _connects(explained: ExplainedDecision) -> bool:
     return bool(explained.considered) and explained.considered[0].tier == EXTERNAL
 
 
-def candidates_table(explained: ExplainedDecision) -> Table:
+def candidates_table(explained: ExplainedDecision) -> TextTable:
     """Build a table of the candidate workers, the chosen one first."""
     numbers = ("QUEUE", "SLOTS", "GPU", "RESERVED", "AGE", "TOTAL")
     has_gpus = any(worker.measured_gpu_utilization is not None for worker in explained.considered)
@@ -224,7 +224,7 @@ def candidates_table(explained: ExplainedDecision) -> Table:
     return result_table
 
 
-def price_table(explained: ExplainedDecision) -> Table | None:
+def price_table(explained: ExplainedDecision) -> TextTable | None:
     """Build a table of the terms of the cheapest workers' prices, without those that are 0 for all. None if the policy has no price."""
     costs = {_name_of(each): each.cost for each in explained.considered if each.cost is not None}
     names = list(costs)[:MAX_PRICED]

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import AsJson, Timeout, examples
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, run
 from roost.client.results import ModelForecast
@@ -43,7 +43,7 @@ def forecast(*, connection: Connection, timeout: Timeout = 10.0, as_json: AsJson
     run(main, as_json=as_json)
 
 
-def _table(models: Sequence[ModelForecast]) -> Table:
+def _table(models: Sequence[ModelForecast]) -> TextTable:
     result_table = table("MODEL", "REQUESTS/MIN", "REPLICAS", "BOUNDS", "EXPIRES", "PREWARM", "PREWARMED", right=("REQUESTS/MIN",))
     for model in models:
         loads_ahead = model.prewarmed_used + model.prewarmed_wasted

@@ -15,7 +15,7 @@ import typer
 from roost.cli.connection import RECONNECT_S, Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import AsJson, Interval, Timeout, Watch, examples
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import Json, error_text, print_json, print_secret, print_stderr, run
 from roost.client.errors import ClusterUnreachable
@@ -91,7 +91,7 @@ def _member_json(member: MemberSnapshot) -> dict[str, Json]:
     return {**asdict(member), "status": member.status.value, "worker": member.worker.value}
 
 
-def _members_table(membership: Membership) -> Table:
+def _members_table(membership: Membership) -> TextTable:
     result_table = table("MEMBER", "STATUS", "ADDRESS", "GRPC ADDRESS", "WORKER", "AGE", "EPOCH", right=("AGE", "EPOCH"))
     result_table.optional = ("EPOCH", "AGE")
     for member in membership.members:

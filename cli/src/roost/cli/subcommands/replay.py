@@ -11,7 +11,7 @@ import typer
 
 from roost.cli.exits import ExitCode
 from roost.cli.options import AsJson, examples
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.recordings import ComparedFile, ReplayedFile, compare_file, read_config, recording_files, replay_file
 from roost.cli.runner import Json, print_json, print_stderr, run
@@ -160,7 +160,7 @@ def _compare(files: Sequence[ComparedFile], policy: str, *, as_json: bool) -> Ex
     return ExitCode.OK
 
 
-def policies_table(policies: dict[str, PolicySummary]) -> Table:
+def policies_table(policies: dict[str, PolicySummary]) -> TextTable:
     """Build a table that compares routing policies on the same replayed requests, with one row per policy."""
     numbers = ("SERVE", "COLD START", "REJECTED", "GAVE UP", "WAITING", "EXPECTED WAIT", "P95")
     result_table = table("POLICY", *numbers, right=numbers)
@@ -170,7 +170,7 @@ def policies_table(policies: dict[str, PolicySummary]) -> Table:
     return result_table
 
 
-def models_table(models: dict[str, Compared], recorded: str, other: str) -> Table:
+def models_table(models: dict[str, Compared], recorded: str, other: str) -> TextTable:
     """Build a table that compares, per model, the routing policy that wrote the decision log with the policy replayed against it."""
     numbers = ("REQUESTS", "DIFFERENT", "COLD STARTS", "EXPECTED WAIT", "P95")
     result_table = table("MODEL", *numbers, right=numbers)

@@ -10,7 +10,7 @@ from rich.segment import Segment, SegmentLines
 from rich.text import Text
 
 from roost.cli.output.one_machine import why_not_serving
-from roost.cli.output.table import Table
+from roost.cli.output.table import TextTable
 from roost.cli.output.tables import gpu_total_text, queued_total
 from roost.cli.top.rows import GPU_COLUMNS, MODEL_COLUMNS, TopRow, worker_columns
 from roost.cli.top.view_state import HELP, ViewState
@@ -102,7 +102,7 @@ def _table(state: ClusterState, rows: Sequence[TopRow], view: ViewState, selecte
     if 0 < view.sorted_by < len(columns):  # its mark also keeps it from being hidden
         columns[view.sorted_by] += "▴" if view.is_reversed else "▾"
     numbers = [column for column in columns[1:] if not column.startswith(("MODELS", "STATE"))]
-    table = Table(columns, right=numbers, optional=_OPTIONAL_COLUMNS, is_compact=True)
+    table = TextTable(columns, right=numbers, optional=_OPTIONAL_COLUMNS, is_compact=True)
     for number, row in enumerate(rows):
         style = "red" if row.is_unhealthy else ""
         if number == selected:
