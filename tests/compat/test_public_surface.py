@@ -82,7 +82,9 @@ def test_commands_accept_the_same_flags_and_arguments(surface):
         arguments = [each for each in commands()[name] if each.param_type_name == "argument"]
         flags = {flag: each for each in commands()[name] if each not in arguments for flag in (*each.opts, *each.secondary_opts)}
         for flag, was in old["flags"].items():
-            assert flag in flags, f"{name} {flag}"
+            if flag not in flags:
+                assert f"`{name} {flag}`" in (ROOT / "CHANGELOG.md").read_text("utf-8"), "a removed flag needs an upgrade step"
+                continue
             assert was["value"] != flags[flag].is_flag, f"{name} {flag}"
             assert not choices_of(flags[flag]) or set(was["choices"]) <= choices_of(flags[flag]), f"{name} {flag}"
         assert all(old["flags"].get(flag, {}).get("required") for flag, now in flags.items() if now.required), name
