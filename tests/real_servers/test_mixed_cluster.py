@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -52,18 +53,26 @@ def check_response(roost, files, model):
         assert ok(roost.http.post("/v2/models/iris/infer", json=tensor([6.3, 3.3, 6.0, 2.5])))["outputs"][0]["data"] == [2]
 
 
-def test_llama_cpp_opens_no_port_and_whisper_cpp_has_no_route_that_can_be_guessed(files, tmp_path):
+@pytest.mark.parametrize("chooses_host", [False, True])
+def test_llama_cpp_opens_no_port_and_whisper_cpp_has_no_route_that_another_process_can_find(files, tmp_path, chooses_host):
     catalogue = f'[models.chat]\npreset = "llama.cpp"\nsource = "path:{files / "smollm2.gguf"}"\n'
-    catalogue += example("whisper-cpp", {"~/models/ggml-tiny.bin": files / "whisper.bin"})
+    catalogue += f'[models.whisper]\npreset = "whisper.cpp"\nsource = "path:{files / "whisper.bin"}"\n'
+    catalogue += 'options.host = "127.0.0.1"\n' if chooses_host else ""
     with example_cluster(tmp_path, catalogue, "--memory", "4GB") as roost:
-        for model in ("chat", "whisper"):
+        for model in ("whisper",) if chooses_host else ("chat", "whisper"):
             check_response(roost, files, model)
-        links = [(each.name(), link) for each in descendants(roost.worker_pid) for link in each.net_connections("tcp")]
-        [(name, port)] = [(name, link.laddr.port) for name, link in links if link.status == "LISTEN"]
-        assert name == "whisper-server"
-        with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False) as direct:
-            responses = [direct.get("/health"), direct.post("/load"), direct.post("/v1/audio/transcriptions")]
-        assert [each.status_code for each in responses] == [404] * 3
+        links = [link for each in descendants(roost.worker_pid) for link in each.net_connections("tcp")]
+        ports = [link.laddr.port for link in links if link.status == "LISTEN"]
+        assert len(ports) == (chooses_host or not can_isolate())
+        for port in ports:
+            with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False) as direct:
+                responses = [direct.get("/health"), direct.post("/load"), direct.post("/v1/audio/transcriptions")]
+            assert [each.status_code for each in responses] == [404] * 3
+
+
+def can_isolate():
+    probe = "from roost.worker.engines.command.private_network import isolate; isolate()"
+    return subprocess.run([sys.executable, "-c", probe], capture_output=True, check=False).returncode == 0
 
 
 @contextmanager

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import secrets
+import sys
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.worker.engines.command.command_line import CommandLine, root_url_of
+from roost.worker.engines.command import private_network
+from roost.worker.engines.command.command_line import CommandLine, is_relayed, root_url_of
 from roost.worker.engines.command.ports import reserve_port
 from roost.worker.engines.command.presets import PATH_KEY_FLAG
 from roost.worker.engines.socket_folder import SOCKET_NAME, new_socket_folder
@@ -29,6 +32,12 @@ class ServerAddress:
     key: str
     secret_path: str
 
+    def launcher(self, spec: ModelSpec) -> tuple[str, ...]:
+        """Return the words that precede the server's command."""
+        if not is_relayed(spec):
+            return ()
+        return sys.executable, "-I", "-S", str(Path(private_network.__file__).absolute()), self.socket_path, str(self.port)
+
     def server(self, spec: ModelSpec, served_name: str) -> Server:
         """Return the server as its clients need it."""
         root_url = SOCKET_URL if self.socket_path else root_url_of(spec, self.port)
@@ -38,7 +47,7 @@ class ServerAddress:
 
 def reserve_address(spec: ModelSpec, template: CommandLine, environment: Mapping[str, str], held: ExitStack) -> ServerAddress:
     """Reserve what the command line's placeholders need, until `held` is closed. Raises ModelLoadFailed, OSError."""
-    socket_path = str(new_socket_folder(held) / SOCKET_NAME) if template.uses("socket") else ""
+    socket_path = str(new_socket_folder(held) / SOCKET_NAME) if template.uses("socket") or is_relayed(spec) else ""
     port = reserve_port(spec, held) if template.uses("port") or not socket_path else 0
     key = secrets.token_hex(KEY_BYTES)
     if (PATH_KEY_FLAG, "/{key}") in pairwise(template.command):

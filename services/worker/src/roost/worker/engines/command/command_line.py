@@ -217,10 +217,19 @@ def template_of(spec: ModelSpec) -> CommandLine:
 
 
 def _address_args(spec: ModelSpec) -> str:
-    """Return the preset's arguments for where to listen: on a socket, unless the entry chooses an address or runs a container."""
+    """Return the preset's arguments for where to listen."""
     preset = preset_of(spec)
-    needs_port = spec.stop_command or {"host", "port"} & spec.options.keys() or has_flag(spec.args, *_ADDRESS_FLAGS)
-    return preset.socket_args if preset.socket_args and not needs_port else preset.port_args
+    return preset.socket_args if preset.socket_args and not _needs_port(spec) else preset.port_args
+
+
+def is_relayed(spec: ModelSpec) -> bool:
+    """Return whether the worker calls a model's server through a socket of its own making."""
+    return preset_of(spec).needs_relay and not _needs_port(spec)
+
+
+def _needs_port(spec: ModelSpec) -> bool:
+    """Return whether an entry chooses its server's command or address, or runs a container."""
+    return bool(spec.command or spec.stop_command or {"host", "port"} & spec.options.keys() or has_flag(spec.args, *_ADDRESS_FLAGS))
 
 
 def _key_args(spec: ModelSpec) -> list[str]:
@@ -245,10 +254,17 @@ def _with_key_variables(command: Sequence[str]) -> Sequence[str]:
 
 def revision_of(spec: ModelSpec) -> str:
     """Return the revision of a model's hub repository: the cluster's, if its server can be given one."""
-    preset = preset_of(spec)
-    if spec.hub_pin is not None and not spec.command and "{revision}" in preset.command + preset.pinned_file:
+    if spec.hub_pin is not None and spec.hub_pin.commit and takes_revision(spec):
         return spec.hub_pin.commit
     return hub_file(spec.source).revision
+
+
+def takes_revision(spec: ModelSpec) -> bool:
+    """Return whether the worker chooses the revision that a model's server downloads."""
+    preset = preset_of(spec)
+    if spec.command:
+        return any("{revision}" in word for word in (*spec.command, *spec.args))
+    return "{revision}" in preset.command + preset.pinned_file and not has_flag(spec.args, "--revision")
 
 
 def _file_of(spec: ModelSpec) -> str:

@@ -177,7 +177,7 @@ class CommandEngine:
                 header, slots_fingerprint = (None, "") if folder is None else await self._slot_facts(spec, file)
                 if header is not None:
                     line = with_chat_template(spec, line, hooked_file_template(header), self._context)
-                ready, listed = await self._start(ServerStartRequest(spec, line, client, server, port_lock))
+                ready, listed = await self._start(ServerStartRequest(spec, line, client, server, port_lock, address.launcher(spec)))
             except BaseException:
                 await client.aclose()
                 raise

@@ -40,6 +40,7 @@ class Preset:
 
     - `command`: the program and its arguments, separated by spaces. `context_args` are added if the entry has a context length.
     - `socket_args`: make the server listen on a Unix socket; empty if it cannot. Otherwise it gets `port_args`.
+    - `needs_relay`: the server has neither a socket nor a key, so it runs behind `private_network.py`.
     - `default_args`; `fit_context_args` without a context length; `cpu_args` on the CPU: added unless the entry's `args` name a
       `--config` file, which they would override.
     - `priority_args`: make the server's queue read a request's priority. `tool_args`: followed by the name of the model's tool parser.
@@ -66,6 +67,7 @@ class Preset:
     command: str = ""
     socket_args: str = ""
     port_args: str = "--host {host} --port {port}"
+    needs_relay: bool = False
     context_args: str = ""
     default_args: str = ""
     fit_context_args: str = ""
@@ -197,6 +199,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
     "whisper.cpp": Preset(
         command=f"whisper-server --model {{file}} --threads {{threads}} --language auto --inference-path {TRANSCRIPTIONS}",
         port_args=f"--host {{host}} --port {{port}} {PATH_KEY_FLAG} /{{key}}",
+        needs_relay=True,
         routes=frozenset({TRANSCRIPTIONS}),
         parallel=1,
         start_s=0.5,  # loading 464 MB takes 0.3 s in all in ggml-org/whisper.cpp#456; the rest is for the process and its first probe

@@ -70,6 +70,7 @@ class ServerStartRequest:
     client: httpx.AsyncClient
     server: Server
     held: ExitStack
+    launcher: Sequence[str] = ()
 
 
 class _AttemptClock:
@@ -178,7 +179,7 @@ class ServerStarter:
         origin = "" if spare is None else _origin_of(spare.use_by(began_at))
         output = self._context.logs.begin_run(spec.replica_name, request.line.command[0] + origin)
         if spare is None:
-            ready = ReadyServer(launch.start((*arguments, *connector), output, request.held))
+            ready = ReadyServer(launch.start((*arguments, *connector), output, request.held, launcher=request.launcher))
         else:
             request.held.enter_context(spare.held)
             ready = ReadyServer(spare.process, (VllmSpeedup.SPARE,), spare.use_by(began_at))
