@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
@@ -22,12 +21,13 @@ from roost.cli.output.tables import console_for_stdout, size_text, table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.model_files import HOW_TO_FREE
 from roost.cli.storage.served_file import moved_to_database
+from roost.cli.storage.upload_files import files_to_upload
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.cli.subcommands.model_changes import describe, follow, has_failed
-from roost.client.admin import AdminClient, uploaded_name
+from roost.client.admin import AdminClient
 from roost.client.removal import find_entry, remove_model
 from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, PENDING, WORKER, ConfigEntry
-from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
+from roost.cluster.errors import EditConflict, RoostError, UnknownEntry
 from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
@@ -35,7 +35,6 @@ from roost.cluster.sizes import format_size
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_json
 from roost.service.errors import RemoteError
-from roost.service.gguf.header import BadGguf, first_shard_of, read_header, shards_of
 from roost.v1.admin_pb2 import DescribeModelResponse, ListUploadsRequest, ModelFit
 
 PROGRESS_S: Final = 5.0
@@ -93,15 +92,15 @@ def set_(
     For a model from a folder or another program's store, your settings override the model's own, and KEY= resets one. A model in a
     models.toml is changed by editing that file.
 
-    If the model must restart, its replicas do so one at a time. If the first fails to load, all keep their previous settings, and the
-    command exits with 1.
+    If the model must restart, its replicas do so one at a time. If one fails to load, the change is undone, and the command
+    exits with 1.
     """
 
     async def main() -> ExitCode:
         async with connection.client() as client:
             async with moved_to_database(client, name):
                 entry = await find_entry(client, name)
-                await _upload_source(client.admin, settings := assigned(entry, assignments))
+                await _upload_source(client.admin, settings := assigned(entry, assignments), entry.settings)
                 result = await client.admin.put(entry.kind, entry.name, settings, revision=entry.revision, force=force)
             is_one_machine = await client.admin.is_one_machine()
             result = replace(result, entry=await follow(client.admin, result.entry, is_one_machine=is_one_machine))
@@ -201,7 +200,7 @@ async def _missing_uploads(admin: AdminClient, entries: list[ConfigEntry]) -> li
     return []
 
 
-async def _upload_source(admin: AdminClient, settings: dict[str, Any]) -> None:
+async def _upload_source(admin: AdminClient, settings: dict[str, Any], previous: dict[str, Any] | None = None) -> None:
     """If `source` is a plain path, upload that file with its shards and projector, and name the upload instead."""
     source = settings.get("source")
     if not isinstance(source, str) or source.startswith(_SCHEMES) or source == "published":
@@ -209,7 +208,7 @@ async def _upload_source(admin: AdminClient, settings: dict[str, Any]) -> None:
     if not os.path.lexists(source) and (on_hub := hub_source(source)):  # noqa: ASYNC240
         settings["source"] = on_hub
         return
-    paths = _local_files(source, settings)
+    paths = files_to_upload(source, settings, previous or {})
     total_bytes, printed_at = sum(path.stat().st_size for path in paths), time.monotonic()
 
     def on_progress(sent_bytes: int) -> None:
@@ -220,25 +219,6 @@ async def _upload_source(admin: AdminClient, settings: dict[str, Any]) -> None:
 
     print_stderr(f"roost: uploading {paths[0].name} ({size_text(total_bytes)})")
     settings["source"] = await admin.upload(paths, on_progress)
-
-
-def _local_files(source: str, settings: dict[str, Any]) -> list[Path]:
-    """Return the checked files of a model on this machine, and point `options.mmproj` at the projector's uploaded name."""
-    first = first_shard_of(Path(os.path.expanduser(source.removeprefix("file://"))))  # noqa: PTH111  # Path's raises for an unknown user
-    paths, options = list(shards_of(first)), settings.get("options")
-    if isinstance(options, dict) and isinstance(projector := options.get("mmproj"), str):
-        paths.append(Path(projector) if Path(projector).is_file() else first.parent / projector)
-        options["mmproj"] = uploaded_name(paths[-1])
-    for path in paths:
-        if not path.is_file():
-            why = "is a folder, and only files are uploaded" if path.is_dir() else "is not a file on this machine"
-            raise InvalidField("source", f"{path} {why}; write hf:ORG/REPO:QUANT for the hub, or path:PATH for one that the workers have")
-        try:
-            if uploaded_name(path).endswith(".gguf") and path.stat().st_size < read_header(path).needed_bytes:
-                raise BadGguf("it is truncated")  # noqa: TRY301
-        except (BadGguf, OSError) as error:
-            raise InvalidField("source", f"{path}: {error}") from error
-    return paths
 
 
 def _report(verb: str, entry: ConfigEntry, fits: Sequence[ModelFit] = (), *, is_one_machine: bool) -> Iterator[str]:

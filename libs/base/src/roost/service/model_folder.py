@@ -9,13 +9,14 @@ import stat
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path, PurePath
 from typing import Final
 
-from roost.cluster.models.file_roles import FileKind
-from roost.cluster.models.gguf_names import DOWNLOAD_SUFFIXES, GGUF_SUFFIX, FolderModels, models_of
+from roost.cluster.models.file_roles import FileKind, FileRole
+from roost.cluster.models.gguf_names import DOWNLOAD_SUFFIXES, GGUF_SUFFIX, FolderModels, WeightsFile, models_of, split_stem
 from roost.service.gguf.kinds import kind_of
 from roost.service.model_stores.names import HUB_REPOSITORY, LLAMA_MANIFEST, hub_models, named_by_owner, unique
 from roost.service.model_stores.ollama import BLOBS, MANIFEST_DEPTH, MANIFESTS, ollama_models
@@ -161,6 +162,19 @@ def find_models(path: Path) -> FolderModels:
     specs = tuple(spec for spec in found.specs if spec.source == f"path:{path}")
     why = found.skipped.get(named, "it is hidden, a projector or draft head, or a later part of a split model; give the model's own file")
     return FolderModels(specs, {} if specs else {named: why})
+
+
+def paired_projector(model: Path) -> Path | None:
+    """Return the multimodal projector that a GGUF file gets when a folder above it is served, or None."""
+    model = model.absolute()
+    repository = Path(WeightsFile(model, split_stem(model), 0, FileKind(FileRole.MODEL)).repository)
+    above = [] if repository == model.parent else [repository]  # it has the projector of a model in a subfolder such as Q4_K_M
+    for path in (model, *above):
+        with suppress(OSError):
+            for spec in find_models(path).specs:
+                if spec.source == f"path:{model}" and spec.mmproj:
+                    return Path(os.path.normpath(model.parent / spec.mmproj))
+    return None
 
 
 def read_kinds(folder: Path, files: Iterable[PurePath]) -> dict[PurePath, FileKind]:
