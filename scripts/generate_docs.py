@@ -32,7 +32,17 @@ from roost.service.errors import status_table
 from roost.service.records.spool import Spool
 from roost.service.settings import settings_table
 from roost.service.telemetry.metrics import ServiceMetrics
-from roost.v1 import admin_pb2, coordinator_pb2, gateway_hub_pb2, gossip_pb2, inference_pb2, records_pb2, scheduler_pb2, worker_pb2
+from roost.v1 import (
+    admin_pb2,
+    coordinator_pb2,
+    gateway_hub_pb2,
+    gossip_pb2,
+    inference_pb2,
+    records_pb2,
+    scheduler_pb2,
+    weights_pb2,
+    worker_pb2,
+)
 from roost.worker.machine_metrics import MachineMetrics
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.settings import WorkerSettings
@@ -71,7 +81,18 @@ def options_table(engine: str) -> str:
 def services_table() -> str:
     """Render a Markdown table of every RPC with its comment from the .proto file."""
     rows = ["| RPC | Request | Response | Meaning |", "| --- | --- | --- | --- |"]
-    for module in (api_pb2, inference_pb2, scheduler_pb2, coordinator_pb2, admin_pb2, records_pb2, gateway_hub_pb2, worker_pb2, gossip_pb2):
+    for module in (
+        api_pb2,
+        inference_pb2,
+        scheduler_pb2,
+        coordinator_pb2,
+        admin_pb2,
+        records_pb2,
+        gateway_hub_pb2,
+        worker_pb2,
+        weights_pb2,
+        gossip_pb2,
+    ):
         text = (PROTO / module.DESCRIPTOR.name).read_text("utf-8")
         for service in module.DESCRIPTOR.services_by_name.values():
             for method in service.methods:

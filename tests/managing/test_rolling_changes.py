@@ -58,16 +58,16 @@ def test_a_broken_change_fails_no_request_and_a_good_one_reaches_the_replicas_in
 
         with traffic(gateway) as statuses:
             cluster.roost("models", "set", "mine", 'options.chat_template="{{ broken"', code=1)
-            eventually(lambda: sorted(each.stage for each in cluster.admin("get", "model", "mine").changes) == ["failed", "waiting"])
+            assert "options" not in cluster.admin("get", "model", "mine").settings  # it is undone in the database
+            eventually(lambda: [each.stage for each in cluster.admin("get", "model", "mine").changes] == ["failed"])
             [failure] = [each for each in cluster.admin("get", "model", "mine").changes if each.error]
             assert ("template" in failure.error, failure.previous) == (True, ("options.chat_template was unset",))
             assert failure.previous[0] in cluster.roost("models", "show", "mine")
-            assert "mine" in cluster.roost("restart", "--rolling", code=1)
-            cluster.roost("models", "set", "mine", "limits.parallel=2", code=1)  # the same settings are tried again
+            cluster.roost("models", "set", "mine", 'options.chat_template="{{ broken"', code=1)
             eventually(lambda: len(events("load_failed")) == 2)
 
             changed_at = time.time()
-            cluster.roost("models", "set", "mine", "options.chat_template=", "source=" + str(write_tiny_gguf(tmp_path / "new.gguf")))
+            cluster.roost("models", "set", "mine", "source=" + str(write_tiny_gguf(tmp_path / "new.gguf")))
             eventually(lambda: not cluster.admin("get", "model", "mine").changes)
             served = statuses.total()
             eventually(lambda: statuses.total() > served)
@@ -75,3 +75,24 @@ def test_a_broken_change_fails_no_request_and_a_good_one_reaches_the_replicas_in
         eventually(lambda: all(restart_of(name) for name in WORKERS))
         (_, first_loaded), (second_stopped, _) = sorted(map(restart_of, WORKERS))
         assert first_loaded <= second_stopped
+
+
+def test_the_settings_before_a_failed_change_outlast_a_restart(tmp_path):
+    (tmp_path / "files").mkdir()
+    write_tiny_gguf(tmp_path / "files/mine.gguf")
+    working = {"options": {"chat_template": "{% for m in messages %}tuned {{ m.content }}{% endfor %}"}}
+    with managed_cluster(tmp_path) as cluster:
+        cluster.start_worker("w1", f"--models={tmp_path / 'files'}")
+        cluster.await_subscribers(1)
+        cluster.roost("load", "mine")
+        cluster.roost("models", "set", "mine", 'options.chat_template="{{ broken"', code=1)
+        assert cluster.admin("get", "model", "mine").settings == {}
+        cluster.roost("models", "set", "mine", f"options.chat_template={working['options']['chat_template']}")
+        revision = cluster.admin("get", "model", "mine").revision
+        cluster.admin("put", "model", "mine", {"options": {"chat_template": "{{ broken"}}, revision=revision)  # nobody follows this one
+        eventually(lambda: cluster.processes.log("coordinator").count("model_change_undone") == 2)
+    with managed_cluster(tmp_path) as cluster:
+        cluster.start_worker("w1", f"--models={tmp_path / 'files'}")
+        cluster.await_subscribers(1)
+        assert cluster.admin("get", "model", "mine").settings == working
+        cluster.roost("load", "mine")

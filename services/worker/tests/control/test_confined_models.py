@@ -30,6 +30,7 @@ from roost.worker.engines.context import EngineContext
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.hub_cache import HubCache
 from roost.worker.model_files.download.hub_client import top_level_files
 from roost.worker.model_files.download.inspection import read_from_web
 from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
@@ -200,4 +201,4 @@ async def test_a_hub_repository_is_never_a_folder_beside_the_worker(tmp_path, mo
         await engine.close()
     assert not folder.exists()
     with pytest.raises(ModelLoadFailed):  # as an adapter of one of the worker's own models, whose server starts beside the worker
-        await AdapterFiles(store).check(spec, replace(spec, confined_to=()))
+        await AdapterFiles(store, HubCache({})).check(spec, replace(spec, confined_to=()))

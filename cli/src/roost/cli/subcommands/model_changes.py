@@ -9,7 +9,7 @@ from typing import Final
 
 from roost.cli.runner import print_stderr
 from roost.client.admin import AdminClient
-from roost.cluster.config_entries import DRAINING, FAILED, WAITING, ConfigEntry
+from roost.cluster.config_entries import DRAINING, FAILED, FILE, WAITING, ConfigEntry
 
 POLL_S: Final = 0.2
 MAX_DRAIN_WAIT_S: Final = 10.0  # a response may take minutes, and the change goes on without the command
@@ -33,7 +33,7 @@ async def follow(admin: AdminClient, entry: ConfigEntry, *, is_one_machine: bool
             break
         await asyncio.sleep(POLL_S)
         entry = await admin.get(entry.kind, entry.name)
-    if entry.revision != revision:
+    if entry.revision != revision and not has_failed(entry):  # a failed change is undone
         print_stderr(f"roost: {entry.name} was changed again meanwhile; this is the state of that change")
     return entry
 
@@ -45,10 +45,11 @@ def describe(entry: ConfigEntry, *, is_one_machine: bool) -> Iterator[str]:
         place = "" if is_one_machine else f" on {change.worker}"
         yield f"The change failed{place}: {change.error}"
     if failed:
-        workers = ", ".join(each.worker for each in entry.changes)
-        yield "The previous settings still apply:" if is_one_machine else f"These workers keep serving the previous settings: {workers}"
+        is_in_file = entry.origin == FILE
+        yield "The previous settings still apply:" if is_in_file else "It was undone, so the previous settings still apply:"
         yield from (f"  {each}" for each in failed[0].previous)
-        yield f"Correct or undo the change with `roost models set {entry.name}`; the same values try it again."
+        if is_in_file:
+            yield "Correct the file before a worker restarts."
     elif entry.changes and is_one_machine:
         yield f"Still changing ({entry.changes[0].stage}). `roost models show {entry.name}` has the result."
     elif entry.changes:

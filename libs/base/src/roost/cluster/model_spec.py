@@ -190,7 +190,8 @@ class ModelSpec:
     - `replica`: set by a worker: the number of the replica that runs with these settings.
     - `auto_size`: set by a worker: the memory that it has chosen for a vLLM or SGLang server, if it has.
     - `tool_parser`, `lacks_priorities`: set by a worker: that server's parser for the model's tool calls, and that it takes no priorities.
-    - `hub_pin`: the revision that the cluster has fixed for a distributed model from the hub.
+    - `hub_pin`: the revision that the cluster has fixed for a downloaded model.
+    - `hub_name`: set by a worker: the source as it was written, if the worker has chosen its file.
     - `size_limits`: set by a worker for a load whose sizes the engine is to report: the most bytes on each GPU, and then in RAM.
     """
 
@@ -243,6 +244,7 @@ class ModelSpec:
     tool_parser: str = ""
     lacks_priorities: bool = False
     hub_pin: HubPin | None = None
+    hub_name: str = field(default="", compare=False)
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")

@@ -11,12 +11,12 @@ from typing import Final
 from roost.client.admin import AdminClient
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut
-from roost.cluster.config_entries import API, MODEL, PENDING, ConfigEntry, parse_settings
+from roost.cluster.config_entries import API, BUILT_IN, FOUND, LISTED_IN, MODEL, PENDING, ConfigEntry, parse_settings
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
 from roost.cluster.models.aliases import spelled
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_choice import names_of
-from roost.cluster.models.hub_pin import at_commit, has_changed, pin_in
+from roost.cluster.models.hub_pin import COMMIT, at_commit, has_changed, pin_in
 from roost.cluster.models.listing import owners_of
 from roost.cluster.models.tiers import StorageTier
 from roost.v1.admin_pb2 import InspectSourceRequest
@@ -64,16 +64,25 @@ async def add_model(
 
 
 async def update_command(client: RoostClient, source: str, *, on_behalf_of: str = "") -> str:
-    """Return the command that rolls out a newer revision of a pulled model, or "" if the hub has none or cannot be asked."""
+    """Return how to roll out a newer revision of the models from a hub source, or "" if the hub has none or cannot be asked."""
     admin = client.admin.on_behalf_of(on_behalf_of)
     with suppress(RoostError):
         owners = owners_of(await client.models())
-        entry = await admin.get(MODEL, owners.get(spelled(names_of(source)[0], owners), ""))
-        if entry.origin == API and not overrides_model(entry):
+        pulled = owners.get(spelled(names_of(source)[0], owners))
+        entries = [each for each in await admin.entries(MODEL) if each.name == pulled or each.settings.get("source") == source]
+        entries = [each for each in entries if each.origin not in (FOUND, BUILT_IN) and not each.details.get("overrides")]
+        if entries:
             now = parse_settings((await admin.call("InspectSource", InspectSourceRequest(source=source), INSPECT_S)).details_json)
-            if (pin := pin_in(now)) is not None and has_changed(entry.details, now):
-                return shlex.join(["roost", "models", "set", entry.name, f"source={at_commit(source, pin.commit)}"])
+            if (pin := pin_in(now)) is not None:
+                outdated = (each for each in entries if has_changed(each.details, now) and (each.origin == API or COMMIT in each.details))
+                return "; ".join(_how_to_set(each, at_commit(source, pin.commit)) for each in outdated)
     return ""
+
+
+def _how_to_set(entry: ConfigEntry, source: str) -> str:
+    if entry.origin == API or LISTED_IN in entry.details:
+        return shlex.join(["roost", "models", "set", entry.name, f"source={source}"])
+    return f'give {entry.name} source = "{source}" in its models.toml'
 
 
 async def _confirm(client: RoostClient, name: str, on_behalf_of: str) -> None:

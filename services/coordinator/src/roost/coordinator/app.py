@@ -63,6 +63,7 @@ from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
 from roost.service.telemetry.tracing import Spans, export_spans
+from roost.service.weights_ledger import WeightsLedger
 from roost.v1 import admin_pb2_grpc, coordinator_pb2_grpc, records_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 
 if TYPE_CHECKING:
@@ -240,7 +241,9 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
     cluster_config = ClusterConfig(database, state_dir, catalogue, tenants, view, leadership, is_one_machine=is_one_machine)
     metrics.database_failing.set_function(lambda: bool(cluster_config.problem))
     uploads = Uploads(state_dir and state_dir / "uploads", settings.keep_uploads_days)
-    admin = ConfigServicer(cluster_config, uploads, state_dir, leadership.check, stop)
+    weights_folder = state_dir or settings.state_dir
+    weights = WeightsLedger(weights_folder and weights_folder / "weights.json")
+    admin = ConfigServicer(cluster_config, uploads, state_dir, leadership.check, stop, weights=weights)
     records = RecordsServicer(cluster_config, view, leadership, settings.keep_records_days)
     api = SchedulerApi(
         shell,
@@ -262,6 +265,7 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         ServiceBinding("roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator, server)),
         ServiceBinding("roost.v1.Admin", lambda server: admin_pb2_grpc.add_AdminServicer_to_server(admin, server)),
         ServiceBinding("roost.v1.Records", lambda server: records_pb2_grpc.add_RecordsServicer_to_server(records, server)),
+        weights.binding,
         GatewayHub(stop, first_sidecars, is_coordinator=True, probes=reachability).binding,
     )
     console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL, metrics)

@@ -30,6 +30,7 @@ from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import ServiceMetrics
 from roost.service.telemetry.tracing import export_spans
+from roost.service.weights_ledger import WeightsLedger
 from roost.v1 import coordinator_pb2, gossip_pb2, worker_pb2, worker_pb2_grpc
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.control.assembly import Surroundings, WorkerModels
@@ -191,7 +192,7 @@ async def _worker(
             tenants=TenantResolver(None if settings.tenants is None else Tenants(settings.tenants)),
             registry=service_metrics.registry,
         )
-        listening = _build_server(settings, servicer, service_metrics)
+        listening = _build_server(settings, servicer, models.weights_ledger, service_metrics)
         async with (
             records.running(),
             models.sharing_ram(),
@@ -244,7 +245,9 @@ def _add_record(records: RecordSender, settings: WorkerSettings, event: ModelEve
     records.batch().events.append(event)
 
 
-def _build_server(settings: WorkerSettings, servicer: WorkerServicer, metrics: ServiceMetrics) -> AbstractAsyncContextManager[RpcServer]:
+def _build_server(
+    settings: WorkerSettings, servicer: WorkerServicer, ledger: WeightsLedger, metrics: ServiceMetrics
+) -> AbstractAsyncContextManager[RpcServer]:
     binding = ServiceBinding(
         SERVICE,
         lambda server: worker_pb2_grpc.add_WorkerServicer_to_server(servicer, server),
@@ -255,7 +258,7 @@ def _build_server(settings: WorkerSettings, servicer: WorkerServicer, metrics: S
     return rpc_server(
         host=settings.host,
         port=settings.port,
-        services=[binding],
+        services=[binding, ledger.binding],
         metrics=metrics.grpc,
         tls=settings.tls,
         access=replace(settings.access, has_tenants=settings.tenants is not None),

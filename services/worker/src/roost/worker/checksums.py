@@ -89,7 +89,7 @@ def stamp_of(path: Path) -> Path:
 
 
 def origin_note(path: Path) -> Path:
-    """Return the file that records which version of a user's file the quantized file `path` was made from."""
+    """Return the file that records what the quantized or converted file `path` was made from."""
     return path.with_name(f"{path.name}.from")
 
 

@@ -73,7 +73,7 @@ def test_a_model_is_converted_once_and_only_the_gguf_file_is_kept(hub: StubHub, 
     assert SOURCE in output[0]
     assert "GGUF" in output[-1]
     assert path.name == "tiny.gguf"
-    assert {each.name for each in path.parent.iterdir()} == {"tiny.gguf", "tiny.gguf.ok", "tiny.gguf.use", "tiny.lock"}
+    assert {each.name for each in path.parent.iterdir()} == {"tiny.gguf", "tiny.gguf.from", "tiny.gguf.ok", "tiny.gguf.use", "tiny.lock"}
     asked = len(hub.asked)
     assert store(hub, tmp_path).prepare(SPEC, ignore) == path
     assert len(hub.asked) == asked
@@ -90,7 +90,7 @@ def test_a_kill_during_conversion_leaves_no_partial_file_and_needs_no_new_downlo
     sent_bytes = hub.sent_bytes
     path = store(hub, tmp_path).prepare(SPEC, ignore)
     assert hub.sent_bytes == sent_bytes
-    assert {each.name for each in path.parent.iterdir()} == {"tiny.gguf", "tiny.gguf.ok", "tiny.gguf.use", "tiny.lock"}
+    assert {each.name for each in path.parent.iterdir()} == {"tiny.gguf", "tiny.gguf.from", "tiny.gguf.ok", "tiny.gguf.use", "tiny.lock"}
 
 
 @pytest.mark.slow

@@ -148,7 +148,7 @@ async def test_the_server_starts_although_the_worker_cannot_or_may_not_download(
     hub.token = "only the server has it"  # noqa: S105
     async with worker_with(tmp_path, entry(tmp_path, more=more)) as running:
         await complete(running, "a")
-    assert bool(hub.asked) == (not more)
+    assert any(not each.endswith("/config.json") for each in hub.asked) == (not more)  # that file names the commit
 
 
 @pytest.mark.slow

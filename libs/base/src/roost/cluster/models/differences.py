@@ -35,7 +35,7 @@ _KEYS: Final = {
     "slot_limit": "limits.parallel",
     "confined_to": "the folders that it may use",
 }
-_NOT_COMPARED: Final = (*LIVE_SETTINGS, "options", "can_think", "template_lacks_tools", "spare_tokens", "hub_pin")
+_NOT_COMPARED: Final = (*LIVE_SETTINGS, "options", "can_think", "template_lacks_tools", "spare_tokens", "hub_pin", "hub_name")
 _COMPARED: Final = tuple(each.name for each in fields(ModelSpec) if each.name not in _NOT_COMPARED)
 MAX_VALUE_CHARACTERS: Final = 200
 

@@ -1,4 +1,4 @@
-"""The revision that a hub name had when its model was added to a cluster. Every worker gets that one, whenever it downloads."""
+"""The revision that a source had when its model was added to a cluster, or first loaded. Every worker gets that one."""
 
 from __future__ import annotations
 
@@ -17,10 +17,19 @@ _SHA256: Final = re.compile(r"[0-9a-f]{64}")
 
 
 class HubPin(NamedTuple):
-    """`sha256` is that of the model's first file, or "" for a repository of original weights."""
+    """`sha256` is that of the model's first file, or "" for a repository of original weights.
+
+    `is_from_record`: it is of the name's first load, and not part of its entry. Its `commit` may then be "", as for a plain URL.
+    """
 
     commit: str
     sha256: str = ""
+    is_from_record: bool = False
+
+
+def is_commit(revision: str) -> bool:
+    """Return whether a revision is a commit, as opposed to a branch or a tag."""
+    return _COMMIT.fullmatch(revision) is not None
 
 
 def pin_in(details: Mapping[str, object]) -> HubPin | None:
@@ -30,7 +39,9 @@ def pin_in(details: Mapping[str, object]) -> HubPin | None:
 
 
 def at_commit(source: str, commit: str) -> str:
-    """Return an "hf:" source with `commit` as its revision."""
+    """Return an "hf:" source with `commit` as its revision. Without a commit, return any source as it is."""
+    if not commit:
+        return source
     file = hub_file(source)
     return f"hf:{file.repository}@{commit}{file.path and '/'}{file.path}{file.tag and ':'}{file.tag}"
 

@@ -77,6 +77,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "ListModelEvents": _READING,
         "GetLastUse": _READING,
     },
+    "roost.v1.Weights": {"ExchangeWeights": _REPORTING},
     "roost.v1.GatewayHub": {"Link": _OPERATING | {Role.GATEWAY}},  # carries every tenant's stored responses
     "roost.v1.Worker": {
         "Generate": _REQUESTING,

@@ -6,15 +6,19 @@ import asyncio
 import json
 import random
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, SHARED_WITH, ConfigEntry, parse_settings
-from roost.cluster.errors import InvalidField
+from roost.cluster.config_entries import FAILED, FOUND, GROUP, KEY, MODEL, SHARED_WITH, ConfigEntry, ModelChange, parse_settings
+from roost.cluster.errors import DatabaseUnavailable, InvalidField
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_pin import HUB_NAME, PIN_DETAILS
 from roost.cluster.models.overrides import pruned, split
 from roost.cluster.models.sources import is_fetched
+from roost.coordinator.admin.change_trials import ChangeTrials, Trial
 from roost.coordinator.admin.config import ClusterConfig
 from roost.coordinator.admin.pulls import marked
 from roost.coordinator.admin.served_edits import check_keeps_a_worker, is_served, refusal_by_all
@@ -24,6 +28,7 @@ from roost.coordinator.admin.uploads import Uploads
 from roost.service.auth.api_keys import new_key
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_to_wire
+from roost.service.telemetry.logs import get_logger
 from roost.v1.admin_pb2 import ListRunningRequestsRequest, WorkerQuery
 
 CONFIRM_S: Final = 5.0  # how long a write waits for the subscribers
@@ -32,8 +37,12 @@ DELETE_S: Final = 30.0  # for a worker to unload a model and delete its files
 INSPECTORS: Final = 2  # workers that are asked in turn
 _NUMBERS: Final = ("size_bytes", "context_tokens", "converted_bytes")  # among a model's details
 _TEXTS: Final = ("file_id", "architecture", "dtype", "unconvertible", *PIN_DETAILS)
+TRIALS_FILE: Final = "changes-on-trial.json"
+TRIAL_POLL_S: Final = 0.1
 MAX_TEXT: Final = 300
 MAX_SHARING: Final = 100  # names that an entry remembers
+
+log = get_logger()
 
 
 class Written(NamedTuple):
@@ -47,9 +56,67 @@ class Written(NamedTuple):
 class ConfigEditor:
     """Validates and stores changes. Its methods raise InvalidField, EditConflict, NotServedHere and DatabaseUnavailable."""
 
-    def __init__(self, config: ClusterConfig, uploads: Uploads) -> None:
+    def __init__(self, config: ClusterConfig, uploads: Uploads, folder: Path | None) -> None:
         self._config = config
         self._uploads = uploads
+        self._trials = ChangeTrials(config.subscribers, folder and folder / TRIALS_FILE)
+        self._undone: dict[str, tuple[ModelChange, ...]] = {}  # why each model's last change has failed
+        self._writing = asyncio.Lock()  # a write and its trial go together
+
+    async def watch_trials(self) -> None:
+        """Keep undoing the changes that fail, until cancelled."""
+        while True:
+            await self._trials.wait_for_any()
+            await self.settle_trials()
+            await asyncio.sleep(TRIAL_POLL_S)
+
+    async def settle_trials(self) -> None:
+        """Undo in the database each change with which a worker could not load its model, and forget those that have succeeded."""
+        config = self._config
+        if not (self._trials and config.is_ready()):
+            return
+        await config.subscribers.wait_for_workers()
+        with suppress(DatabaseUnavailable):  # the next call tries again
+            async with self._writing:
+                for trial in self._trials.failed():
+                    await self._undo(trial)
+                await self._trials.end_succeeded()
+
+    async def _undo(self, trial: Trial) -> None:
+        config, failed = self._config, self._config.stored.entries.get(trial.which)
+
+        def decide(stored: Stored) -> ConfigEntry | None:
+            return trial.previous if (current := stored.entries.get(trial.which)) == failed else current
+
+        if (0 if failed is None else failed.revision) == trial.revision:  # otherwise a restore or another coordinator has replaced it
+            changes = config.with_verdicts(ConfigEntry(MODEL, trial.model)).changes
+            await config.write(trial.which, decide)
+            self._undone[trial.model] = tuple(each for each in changes if each.stage == FAILED) or self._undone.get(trial.model, ())
+            log.warning("model_change_undone", model=trial.model)
+            await asyncio.to_thread(self._uploads.release, failed, config.models_in_use())
+        await self._trials.end([trial])
+
+    def with_last_failure(self, entry: ConfigEntry) -> ConfigEntry:
+        """Add to a model's changes why its last one was undone. Workers forget that as soon as they have the previous entry again."""
+        undone = self._undone.get(self._config.model_of(entry.name)) if self._undone and entry.kind == MODEL else None
+        if not undone:
+            return entry
+        return replace(entry, changes=(*undone, *(each for each in entry.changes if each.stage != FAILED)))
+
+    async def _write(self, which: EntryId, decide: Callable[[Stored], ConfigEntry | None]) -> ConfigEntry | None:
+        """Store an entry. If that changes a model, remember the previous one until the workers have tried the change."""
+        config = self._config
+        if which[0] != MODEL:
+            return await config.write(which, decide)
+        await self.settle_trials()
+        async with self._writing:
+            previous, model = self._readable_model(which[1]), config.model_of(which[1])
+            written = await config.write(which, decide)
+            self._undone.pop(model, None)
+            is_removal = written is None and (previous is None or not overrides_model(previous))
+            if not is_removal:
+                await self._trials.begin(Trial(model, which[1], 0 if written is None else written.revision, previous))
+            return written
 
     async def put(self, entry: ConfigEntry, *, force: bool = False, is_pending: bool | None = None) -> Written:
         """Create or replace an entry, whose `revision` is that of the one that it replaces.
@@ -103,7 +170,7 @@ class ConfigEditor:
         """Write an entry with these settings, or delete it if there are none. `sharing` has the other names that they apply to."""
         if not settings:
             warnings = await self.delete((MODEL, entry.name), entry.revision) if entry.revision else []
-            return Written(ConfigEntry(MODEL, entry.name, origin=FOUND), "", warnings)
+            return Written(ConfigEntry(MODEL, entry.name, origin=FOUND, changes=self._config.with_verdicts(entry).changes), "", warnings)
         details = {SHARED_WITH: sharing[:MAX_SHARING]} if sharing else {}
         entry = replace(entry, settings_json=json.dumps(settings, ensure_ascii=False), details_json=json.dumps(details))
         return await self._put(entry, force=force)
@@ -139,7 +206,7 @@ class ConfigEditor:
                 rules.check_put(stored, entry)
             return entry
 
-        stored = await config.write(which, decide) or entry
+        stored = await self._write(which, decide) or entry
         if is_guarded:
             await self._undo_if_refused(stored, current)
         warnings += await self._distribute(which, current)
@@ -204,7 +271,7 @@ class ConfigEditor:
         await self._refresh(which[0])
         rules, current = self._config.rules(), self._config.stored.entries.get(which)
         is_model = which[0] in (MODEL, GROUP) and which not in self._config.stored.unreadable
-        await self._config.write(which, lambda stored: rules.check_delete(stored, which, revision))
+        await self._write(which, lambda stored: rules.check_delete(stored, which, revision))
         warnings = await self._distribute(which, current)
         if (
             is_model

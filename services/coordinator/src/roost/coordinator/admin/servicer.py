@@ -17,6 +17,7 @@ from grpc import aio
 from roost.cluster.config_entries import API, FILE, KEY, MODEL, ConfigEntry, check_kind
 from roost.cluster.errors import DatabaseUnavailable, InvalidField, UnknownEntry
 from roost.cluster.models.distribution import overrides_model
+from roost.cluster.models.hub_pin import COMMIT, FILE_SHA256
 from roost.cluster.models.sources import hub_file
 from roost.cluster.names import check_model_name, check_request_id, nearest_names
 from roost.cluster.redaction import without_secrets
@@ -34,6 +35,7 @@ from roost.service.files import PRIVATE_FOLDER, make_folder
 from roost.service.records.queries import MAX_RUNNING_LISTED, restrict
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
+from roost.service.weights_ledger import WeightsLedger
 from roost.v1 import admin_pb2 as wire
 from roost.v1 import admin_pb2_grpc
 from roost.v1.records_pb2 import RecordFilter
@@ -50,17 +52,30 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
     """Serves the Admin RPCs. `check_leads` raises NotLeading, and `folder` takes temporary files."""
 
     def __init__(
-        self, config: ClusterConfig, uploads: Uploads, folder: Path | None, check_leads: Callable[[], object], stop: StopSignal
+        self,
+        config: ClusterConfig,
+        uploads: Uploads,
+        folder: Path | None,
+        check_leads: Callable[[], object],
+        stop: StopSignal,
+        *,
+        weights: WeightsLedger,
     ) -> None:
+        self._weights = weights
         self._config = config
         self._folder = folder
         self._uploads = uploads
-        self._editor = ConfigEditor(config, self._uploads)
+        self._editor = ConfigEditor(config, self._uploads, folder)
         self._check_leads = check_leads
         self._stop = stop
 
     async def run(self) -> None:
-        """Delete the uploads that have had their time, until cancelled."""
+        """Undo the changes that fail, and delete the uploads that have had their time, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._editor.watch_trials())
+            tasks.create_task(self._prune_uploads())
+
+    async def _prune_uploads(self) -> None:
         while self._config.optional_database is not None:
             with suppress(DatabaseUnavailable):
                 await self._config.refresh()
@@ -69,6 +84,8 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
 
     async def ListEntries(self, request: wire.ListEntriesRequest, context: Context) -> wire.ListEntriesResponse:
         self._check_leads()
+        if request.kind == MODEL:  # a client that sees a change fail may rely on its undo
+            await self._editor.settle_trials()
         entries = self._config.listing(check_kind(request.kind))
         name, after, text = request.name, request.after, request.contains.lower()
         chosen = [entry for entry in entries if entry.name > after and name in ("", entry.name) and text in entry.name.lower()]
@@ -79,10 +96,20 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
             if size_bytes > PAGE_BYTES or 0 < request.limit <= len(response.entries):
                 response.has_more = True
                 break
-            is_distributed = entry.kind == MODEL and entry.origin in (API, FILE) and entry.settings_json != "{}"
-            response.entries.append(_shown(self._config.with_verdicts(entry) if is_distributed else entry))
+            response.entries.append(_shown(self._with_status(entry, is_named=bool(name)) if entry.kind == MODEL else entry))
             size_bytes += response.entries[-1].ByteSize()
         return response
+
+    def _with_status(self, model: ConfigEntry, *, is_named: bool) -> ConfigEntry:
+        """Add what the workers make of a model's entry, and the hub's revision that its first load has fixed."""
+        if model.origin in (API, FILE) and model.settings_json != "{}":
+            model = self._config.with_verdicts(model)
+        elif is_named:  # its last setting may just have been reset
+            model = replace(model, changes=self._config.with_verdicts(model).changes)
+        record = self._weights.records.get(model.name)
+        if record is not None and record.commit and COMMIT not in model.details:
+            model = replace(model, details_json=json.dumps(model.details | {COMMIT: record.commit, FILE_SHA256: record.sha256}))
+        return self._editor.with_last_failure(model)
 
     async def PutEntry(self, request: wire.PutEntryRequest, context: Context) -> wire.PutEntryResponse:
         self._check_leads()
@@ -90,7 +117,10 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         entry = ConfigEntry(check_kind(request.kind), request.name, request.settings_json, revision=request.revision, updated_by=operator)
         is_pending = request.is_pending if request.HasField("is_pending") else None
         written = await self._editor.put(entry, force=request.force, is_pending=is_pending)
-        return wire.PutEntryResponse(entry=_shown(written.entry), secret=written.secret, warnings=written.warnings)
+        if entry.kind == MODEL:
+            await self._editor.settle_trials()
+        shown = _shown(self._editor.with_last_failure(written.entry))
+        return wire.PutEntryResponse(entry=shown, secret=written.secret, warnings=written.warnings)
 
     async def DeleteEntry(self, request: wire.DeleteEntryRequest, context: Context) -> wire.DeleteEntryResponse:
         self._check_leads()

@@ -14,8 +14,10 @@ from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository
 from roost.service.gguf.header import BadGguf, Header, read_header, shards_of
 from roost.worker.adapters.compatibility import why_mismatched, why_not_adapter
 from roost.worker.checksums import FileVersion, short_digest, version_of
-from roost.worker.engines.context import FileSource
+from roost.worker.engines.command.command_line import revision_of
+from roost.worker.model_files.download.hub_cache import HubCache, as_model
 from roost.worker.model_files.store.confinement import check_not_local
+from roost.worker.model_files.store.model_store import ModelStore
 
 PEFT_CONFIG: Final = "adapter_config.json"
 PEFT_WEIGHTS: Final = ("adapter_model.safetensors", "adapter_model.bin")
@@ -26,8 +28,9 @@ _Version = tuple[object, ...]
 class AdapterFiles:
     """Finds and validates the files of the configured LoRA adapters. `files` is the worker's on-disk model store."""
 
-    def __init__(self, files: FileSource) -> None:
+    def __init__(self, files: ModelStore, hub_cache: HubCache) -> None:
         self._files = files
+        self._hub_cache = hub_cache
         self._checked: dict[str, tuple[_Version, AdapterFile | str]] = {}  # the file, or why it is unusable
         self._base_headers: dict[str, tuple[_Version, Header]] = {}
         self._seen: dict[str, dict[Path, FileVersion | None]] = {}  # the files that each adapter's last check read
@@ -39,15 +42,14 @@ class AdapterFiles:
         """
         if spec.engine == OPENAI:  # an adopted server has the adapter already, under the name after "#"
             return AdapterFile(spec.name, spec.source.partition("#")[2], 0, short_digest(spec.name.encode()))
-        if is_hub_repository(spec.source):  # the model server downloads a hub repository itself
-            await asyncio.to_thread(check_not_local, spec, base)
-            return AdapterFile(spec.name, hub_file(spec.source).repository, spec.size_bytes, short_digest(spec.source.encode()))
         try:
+            if is_hub_repository(spec.source):
+                return await self._check_on_hub(spec, base, may_download=may_download)
             path = self._files.existing_file(spec)
             if path is None and is_fetched(spec.source) and not may_download:
                 return None
             if not spec.is_gguf_adapter:
-                return await self._check_peft(spec)
+                return await self._check_peft(spec, (await self._files.file_of(spec)).absolute())
             return await self._check_gguf(spec, path or await self._files.file_of(spec), base, may_download=may_download)
         except (OSError, BadGguf) as error:
             raise ModelLoadFailed(spec.name, message_of(error)) from error
@@ -61,6 +63,25 @@ class AdapterFiles:
         for cached in (self._checked, self._base_headers, self._seen):
             for name in [each for each in list(cached) if each not in names]:
                 del cached[name]
+
+    async def _check_on_hub(self, spec: ModelSpec, base: ModelSpec, *, may_download: bool) -> AdapterFile | None:
+        """Download a PEFT adapter, since a server that is given only its name takes the hub's latest commit."""
+        await asyncio.to_thread(check_not_local, spec, base)
+        model, hub_cache = as_model(spec, base), self._hub_cache
+        if hub_cache.fetches(model):
+            if await asyncio.to_thread(hub_cache.size_on_disk, model) is None:
+                if not may_download:
+                    return None
+                job = self._files.new_job(model, lambda _: None)
+                try:
+                    await asyncio.to_thread(hub_cache.fetch, model, job)
+                finally:
+                    job.cancelled.set()
+            if files := await asyncio.to_thread(hub_cache.files_on_disk, model):
+                return await self._check_peft(spec, files[0].parent)
+        if (revision := revision_of(model)) != "main":
+            raise ModelLoadFailed(spec.name, f"the worker cannot download the revision {revision}, and its server takes only the latest")
+        return AdapterFile(spec.name, hub_file(spec.source).repository, spec.size_bytes, short_digest(spec.source.encode()))
 
     async def _check_gguf(self, spec: ModelSpec, path: Path, base: ModelSpec, *, may_download: bool) -> AdapterFile | None:
         base_path = self._files.existing_file(base)
@@ -93,9 +114,8 @@ class AdapterFiles:
         why = why_mismatched(adapter, known[1])
         return why and f"{path} does not match the base model {base.name}: {why}; set `base` to the model that it was trained on"
 
-    async def _check_peft(self, spec: ModelSpec) -> AdapterFile:
+    async def _check_peft(self, spec: ModelSpec, folder: Path) -> AdapterFile:
         """Validate a LoRA adapter folder in Hugging Face PEFT format. The model server checks whether it matches the base model."""
-        folder = await self._files.file_of(spec)
         config, weights = folder / PEFT_CONFIG, next((folder / name for name in PEFT_WEIGHTS if (folder / name).is_file()), None)
         if weights is None or not config.is_file():
             raise ModelLoadFailed(
@@ -111,7 +131,7 @@ class AdapterFiles:
             raise ModelLoadFailed(spec.name, f'{folder} is not a LoRA adapter: the peft_type in {PEFT_CONFIG} is not "LORA"')
         digest = short_digest(text + (await self._files.sha256_of(spec, weights)).encode())
         self._seen[spec.name] = seen
-        return AdapterFile(spec.name, str(folder.absolute()), weights.stat().st_size, digest)
+        return AdapterFile(spec.name, str(folder), weights.stat().st_size, digest)
 
 
 def _version(path: Path) -> _Version:

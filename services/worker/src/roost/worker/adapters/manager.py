@@ -26,7 +26,6 @@ from roost.worker.core.cache.residency import Stage
 from roost.worker.core.effects import STATE_CHANGED, Effect
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
-from roost.worker.engines.context import FileSource
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.recipes.model_recipes import ModelRecipes
 
@@ -38,13 +37,13 @@ log = get_logger()
 class AdapterManager:
     """Loads and unloads one worker's LoRA adapters. In its methods, `spec` is an adapter's configuration and `base` its base model's."""
 
-    def __init__(self, driver: EffectDriver, host: ModelHost, recipes: ModelRecipes, files: FileSource) -> None:
+    def __init__(self, driver: EffectDriver, host: ModelHost, recipes: ModelRecipes, files: AdapterFiles) -> None:
         self._driver = driver
         self._core = driver.core
         self._host = host
         self._recipes = recipes
         self._catalogue = recipes.catalogue
-        self._files = AdapterFiles(files)
+        self._files = files
         # Comparing entries by identity expires these 2 tables when an entry changes.
         self._used: dict[str, tuple[ModelSpec, AdapterFile]] = {}  # least recently used first
         self._unloaded: dict[str, ModelSpec] = {}  # by an operator; left out of the base model's next start
@@ -106,11 +105,14 @@ class AdapterManager:
         return any(were_loaded)
 
     async def _file_of(self, spec: ModelSpec, *, may_download: bool) -> AdapterFile | None:
-        known = self._used.pop(spec.name, None)
-        if known is None or known[0] is not spec or self._files.is_replaced(spec.name):
-            file = await self._files.check(spec, self._catalogue.get(spec.base), may_download=may_download)
+        known, weights = self._used.pop(spec.name, None), self._host.weights
+        if known is None or known[0] is not spec or self._files.is_replaced(spec.name) or weights.is_outdated(spec.name):
+            await weights.prepare(spec.name)
+            pinned = weights.pinned(spec)
+            file = await self._files.check(pinned, self._catalogue.get(spec.base), may_download=may_download)
             if file is None:
                 return None
+            await weights.confirm(pinned, spec.name)
             known = spec, file
             self._unloaded.pop(spec.name, None)
         self._used[spec.name] = known

@@ -16,14 +16,17 @@ from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import COMMAND, OPENAI, engine_kind
 from roost.service.process.cpu_limit import model_threads
 from roost.service.telemetry.logs import get_logger
+from roost.service.weights_ledger import WeightsLedger
 from roost.v1 import state_pb2
 from roost.v1.records_pb2 import ModelEvent
+from roost.worker.adapters.files import AdapterFiles
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.control.catalogue.catalogue_reload import CatalogueReload
 from roost.worker.control.catalogue.cluster_models import ClusterEntries, ClusterModels
 from roost.worker.control.catalogue.gpu_changes import GpuChanges
 from roost.worker.control.catalogue.model_description import recipe_findings
 from roost.worker.control.catalogue.reconciler import Reconciler
+from roost.worker.control.catalogue.weights_exchange import WeightsExchange
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.control.resources.card_supply import CardSupply
 from roost.worker.control.resources.load_times import SavedLoadTimes
@@ -69,12 +72,14 @@ from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.hosting.model_host import LoadReports, ModelHost
 from roost.worker.hosting.ram_ledger import RamLedger
 from roost.worker.hosting.ram_sharing import RamSharing
+from roost.worker.hosting.weights_guard import WeightsGuard
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_files.download.hub_cache import HubCache
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.peers.peer_copy import PeerCopier
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.model_files.store.unnamed_files import UnnamedFiles
+from roost.worker.model_files.weights_reader import WeightsReader
 from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.recipes.facts import Machine
 from roost.worker.recipes.layouts import GpuSpace
@@ -197,6 +202,9 @@ class WorkerModels:
         self._load_times = SavedLoadTimes(driver, recipes, self._fetcher.cached_bytes, models_dir, (pool.device for pool in pools[1:]))
         gpus = None if monitor is None or machine.gpus is None else GpuLoads(monitor, recipes, machine.gpus, logs)
         reports = LoadReports(history, metrics, logs, self._load_times.loaded)
+        has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
+        reader = WeightsReader(catalogue, store, hub_cache, models_dir, os.environ)
+        weights = self._weights_guard(cluster, reader, changes, has_own_folder=has_own_folder)
         self.gpu_health = GpuHealth(around.gpus, monitor, os.environ)
         host = ModelHost(
             driver,
@@ -206,6 +214,7 @@ class WorkerModels:
             gpus,
             reports,
             devices=DeviceChecks(self.gpu_health, recipes, core.cache.budget, gpus),
+            weights=weights,
             clock=clock,
             load_timeout_s=settings.load_timeout_s,
             sharing=self._sharing,
@@ -217,9 +226,8 @@ class WorkerModels:
         checks.add_observer(history.check_failed)
         checks.add_observer(lambda error: metrics.load_ended(error.name, is_ok=False, seconds=0.0))
         self._card_supply = CardSupply(recipes, lambda query: self.ownership.peer_reports(self._links(), query=query))
-        adapters = AdapterManager(driver, host, recipes, store)
+        adapters = AdapterManager(driver, host, recipes, AdapterFiles(store, hub_cache))
         preparation = ModelPreparation(driver, host, recipes, checks, adapters, self._card_supply.largest_cache)
-        has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
         self._memory_review = MemoryReview(driver, recipes, gpus, host.corrections, clock)
@@ -232,7 +240,7 @@ class WorkerModels:
         self._adoption = Adoption(settings.adopt.split(",") if settings.adopt else (), os.environ, cluster.file.adopt)
         self._check = cluster.check
         self.reconciler = Reconciler(runtime, recipes, changes, self._fetcher)
-        self.reload = CatalogueReload(cluster.file, driver, recipes, changes, self.reconciler, self._forget_failures)
+        self.reload = CatalogueReload(cluster.file, driver, recipes, changes, self.reconciler, self._forget_failures, weights.pinned)
         self._cluster_models = ClusterModels(cluster, runtime, changes, self.reconciler, self.reload, self._sync.standby)
         list_peers = partial(self.list_peers, with_suspects=False)
         self._cluster_models.before_turn = lambda model: wait_for_other_replica(model, runtime.stands_in_for, list_peers, self._is_serving)
@@ -255,6 +263,7 @@ class WorkerModels:
         await self._adoption.refresh()
         if await self.reload.is_due():
             await self.reload()
+        host = self.runtime.host
         loops = {
             "adoption": self._adoption.run(),
             "server sync": self._sync.run(),
@@ -266,6 +275,7 @@ class WorkerModels:
             "server sizes": self._saved_sizes.run(),
             "card supply": self._card_supply.run(),
             "cluster models": self._cluster_models.run(),
+            "weights": self._weights_exchange.run(lambda: host.weights.has_models, host.stop_other_weights),
             "read-ahead": self._read_ahead.run(),
             "memory review": self._memory_review.run(),
             "GPU changes": self._gpu_changes.run(self._cluster_models.find_refusals),
@@ -276,6 +286,16 @@ class WorkerModels:
         started = [tasks.create_task(loop, name=name) for name, loop in loops.items()]
         await self._sync.wait_first_round()
         return started
+
+    def _weights_guard(
+        self, cluster: ClusterEntries, reader: WeightsReader, changes: EntryChanges, *, has_own_folder: bool
+    ) -> WeightsGuard:
+        settings = cluster.settings
+        suffix = f"-{settings.node_id}.json" if settings.node_id else ".json"  # workers with names can share a state folder
+        ledger_file, own_file = (cluster.folder / f"{name}{suffix}" if has_own_folder else None for name in ("weights", "own-weights"))
+        self.weights_ledger = ledger = WeightsLedger(ledger_file)
+        self._weights_exchange = WeightsExchange(ledger, cluster, self._links, lambda: self.ownership.list_peers(self._links()))
+        return WeightsGuard(settings.name, ledger, self._weights_exchange, reader, recipes=self._recipes, changes=changes, file=own_file)
 
     def _ram_sharing(self, settings: WorkerSettings, ledger: RamLedger | None) -> RamSharing | None:
         if ledger is None or settings.shared_budget is None:

@@ -14,7 +14,7 @@ from roost.worker.adapters.manager import AdapterManager
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.hosting.model_host import ModelHost
+from roost.worker.hosting.model_host import OTHER_WEIGHTS, ModelHost
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.requests.preflight import PreflightChecks
 
@@ -60,6 +60,7 @@ class ModelPreparation:
             if (refusal := self._host.devices.refusal(spec.name)) is not None:
                 raise refusal
             await self._checks.check_model(spec)
+            await self._check_weights(spec.name)
             if isinstance(prompt, Chat) or (isinstance(prompt, UpstreamBody) and prompt.route is CHAT):
                 await self._checks.check_chat(spec)
             if spec.auto_size is not None:
@@ -67,9 +68,18 @@ class ModelPreparation:
             if spec.has_adapters:
                 await self.adapters.prepare_start(spec, adapter)
 
+    async def _check_weights(self, name: str) -> None:
+        try:
+            await self._host.weights.prepare(name)
+        except ModelLoadFailed as error:
+            self._on_preflight_failure(error)
+            raise
+
     def restart_cause(self, name: str) -> Cause | None:
         """Return why a model in memory must restart, given its files as they are now."""
         self.recipes.check_files(name)
+        if self._host.weights.is_outdated(name) and self._core.cache.find(name) is CacheResult.HIT:
+            return OTHER_WEIGHTS
         return self.recipes.restart_cause(name)
 
     def _on_preflight_failure(self, error: ModelLoadFailed) -> None:

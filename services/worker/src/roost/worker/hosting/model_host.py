@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -35,7 +35,9 @@ from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
 from roost.worker.hosting.ram_sharing import RamSharing
 from roost.worker.hosting.server_corrections import ServerCorrections
 from roost.worker.hosting.server_loads import ServerLoads
+from roost.worker.hosting.weights_guard import WeightsGuard
 from roost.worker.metrics import WorkerMetrics
+from roost.worker.model_files.weights_reader import downloads_itself
 from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.recipes.file_facts import overwritten
 from roost.worker.recipes.model_recipes import ModelRecipes
@@ -46,6 +48,7 @@ from roost.worker.tasks import task_scope, until
 CLOSE_TIMEOUT_S = MAX_UNLOAD_SAVE_S + 10.0  # killing a child process takes milliseconds. An external engine has its own limits
 UNLOAD_RETRY_S = 10.0
 FILE_CHECK_S = 0.5
+OTHER_WEIGHTS = Cause("changed", "its name now stands for other weights")
 
 log = get_logger()
 
@@ -104,6 +107,7 @@ class ModelHost:
         reports: LoadReports,
         *,
         devices: DeviceChecks,
+        weights: WeightsGuard,
         clock: Callable[[], float],
         load_timeout_s: float,
         sharing: RamSharing | None = None,
@@ -113,6 +117,7 @@ class ModelHost:
         self.history = reports.history
         self.gpus = gpus
         self.devices = devices
+        self.weights = weights
         self._recipes = recipes
         self._changes = changes
         self._on_timed = reports.on_timed
@@ -385,10 +390,35 @@ class ModelHost:
         """Load a model, unless its engine reports sizes that the free memory cannot hold. Raises SizesExceedLimits then."""
         cards = residency.footprint.cards if residency.footprint else ()
         limits = () if residency.is_retry else size_limits(recipe, self._recipes.machine, self._core.cache.budget.unreserved(cards))
+        entry = recipe.entry
+        if downloads_itself(entry):  # a restart has had no preflight, and the server would take the hub's latest commit
+            entry = self.weights.pinned(entry)
+            spec = replace(spec, hub_pin=entry.hub_pin)
         model = await boundary.load(engine, replace(spec, size_limits=limits) if limits else spec)
+        await self._confirm_weights(residency, entry, model)
         if isinstance(model, ReportsSizes):
             self._recipes.set_size_report(recipe, model.size_report, has_loaded=True)
         return model
+
+    async def _confirm_weights(self, residency: Residency, entry: ModelSpec, model: LoadedModel) -> None:
+        """Close a model that has just loaded and raise ModelLoadFailed, unless its name stands for these weights."""
+        began_at = self._clock()
+        try:
+            await self.weights.confirm(entry, residency.name)
+        except BaseException:
+            with suppress(UnloadFailed):
+                await boundary.close(model, entry.name)
+            raise
+        residency.load_started_at += self._clock() - began_at
+
+    def stop_other_weights(self) -> None:
+        """Stop the replicas whose name has come to stand for other weights, once their running requests have ended."""
+        for residency in [each for each in self._core.cache.resident if self.weights.is_outdated(each.name)]:
+            if residency.stage is Stage.ASLEEP or (residency.stage is Stage.READY and not residency.is_in_use):
+                self.mark_lost(residency, OTHER_WEIGHTS.detail, OTHER_WEIGHTS.reason)
+            elif residency.stage is Stage.READY:
+                self._core.lifecycle.restart_when_free(residency, self._clock(), OTHER_WEIGHTS)
+                self._driver.dispatch()
 
     async def _hold_then_close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> None:
         """Wait until the model must be unloaded or has crashed, then close it. Return once its memory is free, or the worker stops."""

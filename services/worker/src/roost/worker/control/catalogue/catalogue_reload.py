@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from roost.cluster.catalogue import Catalogue
+from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ChangeRefused, ModelLoadFailed
 from roost.service.catalogue_file import CatalogueChanges, CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
@@ -26,10 +26,11 @@ log = get_logger()
 class CatalogueReload:
     """A callable that reloads models.toml. An invalid file is logged and changes nothing.
 
-    `forget_failures` gives every model a fresh start, since an operator who reloads may have removed their causes.
+    `forget_failures` gives every model a fresh start, since an operator who reloads may have removed their causes. `pinned` gives
+    an entry the revision that the cluster has recorded.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913, PLR0917
         self,
         file: CatalogueFile,
         driver: EffectDriver,
@@ -37,6 +38,7 @@ class CatalogueReload:
         changes: EntryChanges,
         reconciler: Reconciler,
         forget_failures: Callable[[], None],
+        pinned: Callable[[ModelSpec], ModelSpec],
     ) -> None:
         self.is_shared: Callable[[str], bool] = lambda _: False  # whether the coordinator gives turns for an entry of the worker's file
         self._file = file
@@ -45,6 +47,7 @@ class CatalogueReload:
         self._changes = changes
         self._reconciler = reconciler
         self._forget_failures = forget_failures
+        self._pinned = pinned
         self._reloading = asyncio.Lock()
         self._watchers: list[Callable[[], Awaitable[None]]] = []
 
@@ -151,7 +154,7 @@ class CatalogueReload:
         """Put each change into effect, and yield after it."""
         for name in _bases_first(found, (*changes.added, *changes.changed)):
             is_distributed = self._file.is_builtin or name not in self._file.own
-            self._reconciler.put(found.get(name), waits_for_turn=takes_turns if is_distributed else self.is_shared(name))
+            self._reconciler.put(self._pinned(found.get(name)), waits_for_turn=takes_turns if is_distributed else self.is_shared(name))
             yield
         self._recipes.catalogue.set_names(found)
         for name in changes.removed:

@@ -9,7 +9,7 @@ from typing import Final
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND_KEYS, EngineKind, ModelSpec
 from roost.cluster.models.options import OptionRule, unknown_key
-from roost.cluster.models.sources import check_file_source, hub_file, is_hub_repository
+from roost.cluster.models.sources import check_file_source, is_hub_repository
 from roost.cluster.sizes import parse_size
 from roost.worker.engines.command.command_line import (
     PLACEHOLDERS,
@@ -61,7 +61,7 @@ def _check_adapter(spec: ModelSpec) -> None:
         names = " or ".join(f'"{name}"' for name, preset in PRESETS.items() if preset.adapters)
         raise InvalidField("base", f"{spec.base!r} is a server that Roost cannot load LoRA adapters into; set its preset to {names}")
     is_folder = spec.source.startswith("path:") and spec.source != "path:" and not spec.source.endswith(".gguf")
-    if not (is_folder or (is_hub_repository(spec.source) and hub_file(spec.source).revision == "main")):
+    if not (is_folder or is_hub_repository(spec.source)):
         raise InvalidField(
             "source", f'must be a PEFT adapter for {spec.preset}: "path:FOLDER" or "hf:ORG/REPO" (got {spec.source[:120]!r})'
         )

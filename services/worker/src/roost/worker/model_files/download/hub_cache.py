@@ -12,7 +12,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -134,6 +134,12 @@ class HubCache:
         with suppress(OSError):
             return self._models_dir is not None and cache.stat().st_dev == self._models_dir.stat().st_dev
         return False
+
+
+def as_model(adapter: ModelSpec, base: ModelSpec) -> ModelSpec:
+    """Return an entry whose weights are a hub adapter's, so that they are fetched as its base model's would be."""
+    options = {**base.options, "prefetch": False} if base.command else base.options  # its server may not see this machine's files
+    return replace(base, name=adapter.name, source=adapter.source, hub_pin=adapter.hub_pin, sha256="", command=(), args=(), options=options)
 
 
 def _cached_files(download: _Download) -> list[Path]:

@@ -93,7 +93,7 @@ def fill_cache(repository: str, revision: str, cache: Path, *, prefers_mistral: 
     emit_json(done=(done := sum(blob.done_bytes for blob in blobs.values())), total=total)
     check_disk_space(folder, total, existing_bytes=done)
 
-    for name in set(DESCRIBING_FILES).intersection(names):  # first, so that cached weights imply them
+    for name in {*DESCRIBING_FILES, "adapter_config.json"}.intersection(names):  # first, so that cached weights imply them
         link(name)
 
     def obtain(name: str) -> None:

@@ -102,7 +102,8 @@ class HubNames:
             options = {**options, "mmproj": posixpath.relpath(f"/{chosen.projector}", f"/{posixpath.dirname(chosen.path)}")}
         size_bytes = spec.size_bytes or (chosen.size_bytes if spec.has_file else 0)
         try:
-            return replace(spec, source=source_of(hub_file(spec.source), chosen), options=options, size_bytes=size_bytes)
+            source = source_of(hub_file(spec.source), chosen)
+            return replace(spec, source=source, hub_name=spec.source, options=options, size_bytes=size_bytes)
         except InvalidField as error:
             raise Uninspected(str(error), is_invalid=True) from error
 

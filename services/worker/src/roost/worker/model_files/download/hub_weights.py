@@ -10,6 +10,7 @@ from typing import Final
 
 INDEX: Final = "model.safetensors.index.json"
 _MISTRAL: Final = "consolidated*.safetensors"
+_ADAPTER: Final = "adapter_model.bin"
 _SHARD: Final = re.compile(r"-\d+-of-(\d+)\.\w+$")
 
 
@@ -27,7 +28,7 @@ def weight_files(names: Collection[str], read: Callable[[str], bytes], *, prefer
             case {"weight_map": dict(shards)} if all(isinstance(name, str) and ".." not in name for name in shards.values()):
                 return sorted(set(shards.values()))
         raise ValueError(f"{INDEX} does not list weight files")
-    return sorted({*matching(names, "*.safetensors")} - {*mistral} or matching(names, "pytorch_model*.bin"))
+    return sorted({*matching(names, "*.safetensors")} - {*mistral} or matching(names, "pytorch_model*.bin") or matching(names, _ADAPTER))
 
 
 def has_all_shards(files: Collection[str]) -> bool:

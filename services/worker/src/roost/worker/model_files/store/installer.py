@@ -20,8 +20,8 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed
-from roost.cluster.models.hub_pin import at_commit
-from roost.cluster.models.sources import is_fetched, is_hub_repository, projector_sources
+from roost.cluster.models.hub_pin import COMMIT, at_commit, is_commit
+from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository, projector_sources
 from roost.cluster.sizes import format_size
 from roost.service.files import SHARED, make_folder, open_file, write_file
 from roost.service.gguf.header import shards_of
@@ -39,12 +39,13 @@ from roost.worker.engines.gguf.installed import CONVERTING_MISSING
 from roost.worker.model_files.builder import POLL_S, ModelBuilder, convert, fetch, quantize
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.hub_names import HubNames, has_hub_name
+from roost.worker.model_files.download.hub_pins import read_pin
 from roost.worker.model_files.fetch_job import FetchAborted, FetchJob, WantedFile
 from roost.worker.model_files.store.confinement import check_confined
 from roost.worker.model_files.store.disk_space import DiskSpace
 from roost.worker.model_files.store.inventory import STAGING, folder_bytes
 from roost.worker.model_files.store.packages import AllowedPackages
-from roost.worker.model_files.store.paths import ModelPaths, expand_home, key_of, modified_ns, origin_of
+from roost.worker.model_files.store.paths import ModelPaths, expand_home, key_of, modified_ns, note_commit, origin_of
 from roost.worker.model_files.store.validation import FileValidator, check_sha256, file_error, must_be_gguf, read_validated_header
 
 _NOT_FOUND: Final = re.compile(r"(?<![\w/.:-])404 ")
@@ -183,6 +184,7 @@ class FileInstaller:
             if job.peers is None or (copied := claim.enter_context(job.peers.obtain(file, job))) is None:
                 return ""
             copied[0].replace(temporary)
+            origin_note(target).unlink(missing_ok=True)
             shutil.rmtree(file.staging)
             return copied[1]
 
@@ -196,7 +198,9 @@ class FileInstaller:
             job.report(f"{spec.name}: fetching {source}")
             builder, sha256 = ModelBuilder(self._environment, job), ""
             if is_hub_repository(source):
-                convert(spec, at_commit(source, spec.hub_pin.commit) if spec.hub_pin else source, wanted, temporary, builder)
+                commit = spec.hub_pin.commit if spec.hub_pin else _commit_of(source, self._environment)
+                convert(spec, at_commit(source, commit), wanted, temporary, builder)
+                note_commit(target, commit)
             else:
                 sha256 = _fetch_pinned(spec, source, wanted, temporary, builder)
             return sha256 or hash_file(temporary, job.step_or_stop)  # recorded now, so that other workers detect later corruption
@@ -260,6 +264,12 @@ class FileInstaller:
         return target
 
 
+def _commit_of(source: str, environment: Mapping[str, str]) -> str:
+    """Return the commit that a hub source stands for now, or "" if the hub does not say."""
+    revision = hub_file(source).revision
+    return revision if is_commit(revision) else read_pin(source, environment).get(COMMIT, "")
+
+
 def _of_other_file(spec: ModelSpec) -> ModelSpec:
     """Return an entry without the checksums of its first file."""
     return replace(spec, sha256="", hub_pin=spec.hub_pin and spec.hub_pin._replace(sha256=""))
@@ -272,12 +282,13 @@ def _fetch_pinned(spec: ModelSpec, source: str, wanted: WantedFile, target: Path
     try:
         sha256 = fetch(spec, at_commit(source, pin.commit), wanted, target, builder)
     except ModelLoadFailed as error:
-        if not (pin.sha256 and _NOT_FOUND.search(error.why)):
+        if not (pin.commit and pin.sha256 and _NOT_FOUND.search(error.why)):
             raise
         sha256 = fetch(spec, source, wanted, target, builder)
-    if pin.sha256 and (sha256 or hash_file(target, builder.job.step_or_stop)) != pin.sha256:
-        why = f"the hub no longer has the revision {pin.commit[:12]} of {source}, and no worker that is running has it"
-        raise ModelLoadFailed(spec.name, f"{why}; `roost pull` with its hub name prints the command that rolls out the new one")
+    if pin.sha256 and (found := sha256 or hash_file(target, builder.job.step_or_stop)) != pin.sha256:
+        why = "its source no longer has the file that this name stands for, and no worker that is running has it"
+        fix = "`roost pull` with its hub name prints how" if source.startswith("hf:") else f'add sha256 = "{found}" to its entry'
+        raise ModelLoadFailed(spec.name, f"{why}; to roll out the new file, {fix}")
     return sha256 or pin.sha256
 
 

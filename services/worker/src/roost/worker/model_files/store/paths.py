@@ -14,7 +14,8 @@ from typing import Final
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.models.hub_pin import at_commit
-from roost.cluster.models.sources import file_name, former_source, is_fetched
+from roost.cluster.models.sources import file_name, former_source, is_fetched, is_hub_repository
+from roost.service.files import SHARED, write_file
 from roost.service.gguf.header import shards_of
 from roost.worker.checksums import (
     has_stamp,
@@ -80,10 +81,14 @@ class ModelPaths:
     def _revision_path(self, spec: ModelSpec) -> Path:
         """Return a download's path. If that has other content than the cluster has fixed, another model may be using it, so avoid it."""
         path, pin = self.fetched_path(spec.source), spec.hub_pin
-        if pin is None or not pin.sha256:
+        if pin is None or not pin.commit:
             return path
+        if is_hub_repository(spec.source):
+            is_other = converted_commit(path) not in ("", pin.commit)
+        else:
+            is_other = bool(pin.sha256) and noted_sha256(path, self._models_dir) not in ("", pin.sha256)
         own = self.fetched_path(at_commit(spec.source, pin.commit))
-        return own if own.exists() or noted_sha256(path, self._models_dir) not in ("", pin.sha256) else path
+        return own if is_other or own.exists() else path
 
     def _stored_source(self, source: str) -> str:
         """Return the source that names a model's files. A corrected pin keeps the former names, unless it has been downloaded itself."""
@@ -145,6 +150,20 @@ def origin_of(base_spec: ModelSpec, base: Path) -> str:
     """Describe the version of the user's file that a model is quantized from. Roost's own files are known by their mtime alone."""
     parts = [part.stat() for part in shards_of(base)] if base_spec.source.startswith("path:") else []
     return json.dumps({"version": 1, "parts": [(part.st_size, part.st_mtime_ns, part.st_ctime_ns) for part in parts]})
+
+
+def converted_commit(path: Path) -> str:
+    """Return the hub's commit that a file was converted from, or "" if that is unknown, as for a copy from another worker."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        noted = json.loads(origin_note(path).read_bytes())
+        if noted["version"] == 1 and has_stamp(path):
+            return str(noted["commit"])
+    return ""
+
+
+def note_commit(path: Path, commit: str) -> None:
+    """Record which commit the file that is about to be put at `path` was converted from. Raises OSError."""
+    write_file(origin_note(path), json.dumps({"version": 1, "commit": commit}), SHARED)
 
 
 def key_of(path: Path) -> str:
