@@ -141,6 +141,7 @@ def test_hosted_tools_are_rejected_alone_and_skipped_with_a_warning_beside_funct
 
 def test_grpc_gets_the_same_errors(roost):
     offered = {"tools": TOOLS, "max_tokens": 2}
+    assert not by_grpc(roost, "plain", HELLO, "e", is_stream=False, tool_choice="none", **offered).error
     assert by_grpc(roost, "plain", HELLO, "c", is_stream=True, **offered).error == "INVALID_FIELD"
     assert by_older_grpc(roost, "mentions", HELLO, "d", **offered).error == "INVALID_FIELD"
     required = {"tools": TOOLS, "tool_choice": "required", "max_tokens": 2}

@@ -111,7 +111,8 @@ class _Forwarded(Translation):
         quirks = {**quirk_fields(request, traits.kind), **tenant_priority_fields(request, self._spec)}
         quirks |= output_fields(request, self._spec, traits.kind)
         self._warnings = hosted_tool_warnings(request, self._spec, traits.kind)
-        if route.task is Task.GENERATE and request.offers_tools and is_checked(self._spec, traits.kind, route):
+        offers_tools = request.offers_tools and request.is_set("tools")  # and not only the older `functions`
+        if route.task is Task.GENERATE and offers_tools and is_checked(self._spec, traits.kind, route):
             await traits.tools.check(request.given, self.request_id)
         if traits.kind is ServerKind.LLAMA_CPP:
             quirks = {**quirks, **await self._prompt_fields(quirks)}
