@@ -247,6 +247,11 @@ def test_a_second_project_joins_from_its_own_network_and_serves(secure_stack: St
         assert NO_ADDRESS in second.compose("logs", "worker-1")
         running_s = f'time() - process_start_time_seconds{{job="roost-worker", instance="second"}} < time() - {restarted_at}'
         eventually(lambda: first.value(running_s), what="its metrics through the gateway")
+
+        first.execute("nodes", "remove", "second", service="enrolment")
+        for service in ("coordinator", "gateway", "worker-1"):
+            printing = ("exec", service, "sh", "-c", "cat /certs/authority.revoked || true")
+            eventually(lambda words=printing: "worker/second" in first.compose(*words) or None, what=f"the revocation in {service}")
     except AssertionError as failure:
         failure.add_note(second.logs())
         raise

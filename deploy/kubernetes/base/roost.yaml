@@ -290,7 +290,7 @@ spec:
                 - --tls-authority=/certificates/ca.crt
                 - --tls-certificate=/certificates/tls.crt
                 - --tls-key=/certificates/tls.key
-            timeoutSeconds: 20 # starting Python takes seconds on a busy node
+            timeoutSeconds: 20 # on a busy node, a response takes seconds, and so does starting Python
             periodSeconds: 5
           resources:
             limits:
@@ -438,6 +438,7 @@ spec:
             periodSeconds: 10
           readinessProbe:
             grpc: {port: 9080, service: roost.Ready}
+            timeoutSeconds: 20 # on a busy node, a response takes seconds, and so does starting Python
             periodSeconds: 5
           lifecycle:
             preStop: {exec: {command: [sh, -c, 'touch "${TMPDIR:-/tmp}/roost-rollout"; sleep 5']}}
@@ -607,7 +608,7 @@ spec:
                 - --tls-authority=/certificates/ca.crt
                 - --tls-certificate=/certificates/tls.crt
                 - --tls-key=/certificates/tls.key
-            timeoutSeconds: 20 # starting Python takes seconds on a busy node
+            timeoutSeconds: 20 # on a busy node, a response takes seconds, and so does starting Python
             periodSeconds: 5
           resources:
             limits:
@@ -691,7 +692,7 @@ spec:
                 - --tls-authority=/certificates/ca.crt
                 - --tls-certificate=/certificates/tls.crt
                 - --tls-key=/certificates/tls.key
-            timeoutSeconds: 20 # starting Python takes seconds on a busy node
+            timeoutSeconds: 20 # on a busy node, a response takes seconds, and so does starting Python
             periodSeconds: 5
           lifecycle:
             preStop: {exec: {command: [sh, -c, 'touch "${TMPDIR:-/tmp}/roost-rollout"; sleep 0']}}

@@ -186,10 +186,10 @@ readinessProbe:
       - --tls-authority=/certificates/ca.crt
       - --tls-certificate=/certificates/tls.crt
       - --tls-key=/certificates/tls.key
-  timeoutSeconds: 20 # starting Python takes seconds on a busy node
   {{- else }}
   grpc: {port: {{ .port }}{{ with .service }}, service: {{ . }}{{ end }}}
   {{- end }}
+  timeoutSeconds: 20 # on a busy node, a response takes seconds, and so does starting Python
   periodSeconds: 5
 {{- end }}
 

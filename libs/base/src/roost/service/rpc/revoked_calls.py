@@ -28,6 +28,7 @@ class RevokedCallInterceptor(WrappingInterceptor):
             holders = holders_in(name.decode("utf-8", "replace") for name in context.peer_identities() or ())
             loop = asyncio.get_running_loop()
             scope = asyncio.timeout(None)
+            timer: asyncio.TimerHandle
 
             def is_revoked() -> bool:
                 is_listed = any(map(revoked.cutoff, holders))  # parsing the certificate costs more than most calls
