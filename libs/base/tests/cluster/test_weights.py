@@ -4,22 +4,22 @@ import itertools
 
 import pytest
 
-from roost.cluster.models.weights import LocalWeights, Verdict, Weights, WeightsRecord, judge
+from roost.cluster.models.weights import LocalWeights, WeightsId, WeightsRecord, WeightsVerdict, judge
 from roost.service.weights_ledger import WeightsLedger
 
-OLD, NEW = Weights("old"), Weights("new")
+OLD, NEW = WeightsId("old"), WeightsId("new")
 RECORD = WeightsRecord("m", 1, 100.0, "w1", "entry", *OLD, place="shared")
 
 
 @pytest.mark.parametrize(
     ("one", "other", "differ"),
     [
-        (Weights("a"), Weights("b"), True),
-        (Weights("a", "repo@1"), Weights("b", "repo@1"), False),  # converted on two machines
-        (Weights("a", "repo@1"), Weights("a", "repo@2"), False),  # a commit that left the weights alone
-        (Weights("a", "q4:x q4:repo@1"), Weights("b", "q4:y q4:repo@1"), False),
-        (Weights("", "repo@1"), Weights("b", "repo@2"), True),
-        (Weights("", "repo@1"), Weights("b"), False),
+        (WeightsId("a"), WeightsId("b"), True),
+        (WeightsId("a", "repo@1"), WeightsId("b", "repo@1"), False),  # converted on two machines
+        (WeightsId("a", "repo@1"), WeightsId("a", "repo@2"), False),  # a commit that left the weights alone
+        (WeightsId("a", "q4:x q4:repo@1"), WeightsId("b", "q4:y q4:repo@1"), False),
+        (WeightsId("", "repo@1"), WeightsId("b", "repo@2"), True),
+        (WeightsId("", "repo@1"), WeightsId("b"), False),
     ],
 )
 def test_weights_differ_only_if_all_that_can_be_compared_differs(one, other, differ):
@@ -29,15 +29,15 @@ def test_weights_differ_only_if_all_that_can_be_compared_differs(one, other, dif
 @pytest.mark.parametrize(
     ("entry", "before", "is_clusters_entry", "place", "verdict"),
     [
-        ("entry", LocalWeights("entry"), True, "own", Verdict.LEAVE_OUT),  # a new worker's file
-        ("entry", LocalWeights("entry", OLD), True, "", Verdict.LEAVE_OUT),  # a new download
-        ("entry", LocalWeights("entry", OLD), False, "own", Verdict.RECORD),  # a replaced file
-        ("entry", LocalWeights("entry", Weights("third")), False, "own", Verdict.LEAVE_OUT),
-        ("entry", LocalWeights("entry"), False, "shared", Verdict.RECORD),  # replaced in a folder that workers share
-        ("its own", LocalWeights("its own"), False, "shared", Verdict.LEAVE_OUT),
-        ("edited", LocalWeights("entry"), False, "", Verdict.RECORD),
-        ("edited", LocalWeights("edited"), True, "", Verdict.RECORD),
-        ("its own", LocalWeights("its own", NEW), False, "own", Verdict.LEAVE_OUT),
+        ("entry", LocalWeights("entry"), True, "own", WeightsVerdict.LEAVE_OUT),  # a new worker's file
+        ("entry", LocalWeights("entry", OLD), True, "", WeightsVerdict.LEAVE_OUT),  # a new download
+        ("entry", LocalWeights("entry", OLD), False, "own", WeightsVerdict.RECORD),  # a replaced file
+        ("entry", LocalWeights("entry", WeightsId("third")), False, "own", WeightsVerdict.LEAVE_OUT),
+        ("entry", LocalWeights("entry"), False, "shared", WeightsVerdict.RECORD),  # replaced in a folder that workers share
+        ("its own", LocalWeights("its own"), False, "shared", WeightsVerdict.LEAVE_OUT),
+        ("edited", LocalWeights("entry"), False, "", WeightsVerdict.RECORD),
+        ("edited", LocalWeights("edited"), True, "", WeightsVerdict.RECORD),
+        ("its own", LocalWeights("its own", NEW), False, "own", WeightsVerdict.LEAVE_OUT),
     ],
 )
 def test_only_the_user_moves_a_name_to_other_weights(entry, before, is_clusters_entry, place, verdict):

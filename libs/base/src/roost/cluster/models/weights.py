@@ -14,13 +14,13 @@ from typing import NamedTuple
 from roost.cluster.model_spec import ModelSpec
 
 
-class Weights(NamedTuple):
+class WeightsId(NamedTuple):
     """`digest` identifies the tensors, and `origin` what they were made from, in one or more words. Either may be "", for unknown."""
 
     digest: str = ""
     origin: str = ""
 
-    def differ_from(self, other: Weights) -> bool:
+    def differ_from(self, other: WeightsId) -> bool:
         """Return whether the two are known to differ. A conversion may give other bytes elsewhere, and a commit may keep the bytes."""
         compared = [bool({*own.split()} & {*theirs.split()}) for own, theirs in zip(self, other, strict=True) if own and theirs]
         return bool(compared) and not any(compared)
@@ -42,8 +42,8 @@ class WeightsRecord(NamedTuple):
     place: str = ""
 
     @property
-    def weights(self) -> Weights:
-        return Weights(self.digest, self.origin)
+    def weights(self) -> WeightsId:
+        return WeightsId(self.digest, self.origin)
 
     def outranks(self, other: WeightsRecord | None) -> bool:
         """Return whether this record replaces another of its name. The order is total, so all copies come to agree."""
@@ -58,10 +58,10 @@ class LocalWeights(NamedTuple):
     """What a worker has under a name: the `entry_digest`, and the weights once it has read them."""
 
     entry: str
-    weights: Weights | None = None
+    weights: WeightsId | None = None
 
 
-class Verdict(enum.Enum):
+class WeightsVerdict(enum.Enum):
     """What a worker does with its weights."""
 
     SERVE = enum.auto()
@@ -76,18 +76,18 @@ def entry_digest(entry: ModelSpec, base: str = "") -> str:
     return hashlib.sha256(ascii((source, entry.sha256, pin.commit if pin else "", base)).encode()).hexdigest()[:16]
 
 
-def judge(record: WeightsRecord | None, now: LocalWeights, before: LocalWeights, *, is_clusters_entry: bool, place: str) -> Verdict:
+def judge(record: WeightsRecord | None, now: LocalWeights, before: LocalWeights, *, is_clusters_entry: bool, place: str) -> WeightsVerdict:
     """Judge what a worker has `now`, given what it had `before`. `is_clusters_entry`: the coordinator has this entry at present.
 
     `place` identifies the folder of the worker's file, and is "" unless that is the user's own.
     """
     if record is None:
-        return Verdict.RECORD
+        return WeightsVerdict.RECORD
     is_edited = is_clusters_entry or now.entry != before.entry
     if is_edited and now.entry != record.entry:
-        return Verdict.RECORD
+        return WeightsVerdict.RECORD
     if now.weights is None or not now.weights.differ_from(record.weights):
-        return Verdict.SERVE
+        return WeightsVerdict.SERVE
     had_recorded = before.weights is not None and not before.weights.differ_from(record.weights)
     is_recorded_file = (now.entry, place) == (record.entry, record.place)
-    return Verdict.RECORD if place and (had_recorded or is_recorded_file) else Verdict.LEAVE_OUT
+    return WeightsVerdict.RECORD if place and (had_recorded or is_recorded_file) else WeightsVerdict.LEAVE_OUT

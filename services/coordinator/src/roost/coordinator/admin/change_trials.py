@@ -17,7 +17,7 @@ _STORED: Final = ("kind", "name", "settings_json", "details_json", "updated_at",
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class ChangeTrial:
     """A write to the entry `name` of `model`. `revision` is 0 if it has removed the entry, and `previous` is None if it has added it."""
 
     model: str
@@ -36,12 +36,12 @@ class ChangeTrials:
     def __init__(self, subscribers: Subscribers, file: Path | None) -> None:
         self._subscribers = subscribers
         self._rows = VersionedRows(file)
-        self._open: dict[str, Trial] = {}  # by entry
+        self._open: dict[str, ChangeTrial] = {}  # by entry
         self._has_begun = asyncio.Event()
         for row in self._rows.read():
             with suppress(ValueError, TypeError):
                 model, name, revision, previous = row
-                self._open[name] = Trial(model, name, revision, previous and ConfigEntry(**previous))
+                self._open[name] = ChangeTrial(model, name, revision, previous and ConfigEntry(**previous))
 
     def __bool__(self) -> bool:
         return bool(self._open)
@@ -52,7 +52,7 @@ class ChangeTrials:
             self._has_begun.clear()
             await self._has_begun.wait()
 
-    async def begin(self, trial: Trial) -> None:
+    async def begin(self, trial: ChangeTrial) -> None:
         """Record a write. If it overtakes one that is still open, the entry before that one is the last that has worked."""
         earlier = self._open.get(trial.name)
         is_overtaking = earlier is not None and earlier.revision == (trial.previous.revision if trial.previous else 0)
@@ -67,14 +67,14 @@ class ChangeTrials:
             changing = {model for worker in workers for model in worker.changes}
             await self.end([trial for trial in self._open.values() if trial.model not in changing])
 
-    def failed(self) -> list[Trial]:
+    def failed(self) -> list[ChangeTrial]:
         """Return the writes with which a worker could not load their model."""
         current = [each for each in self._subscribers.connected(WORKER) if not self._subscribers.is_behind(each)]
         failures = ((worker, model) for worker in current for model, change in worker.changes.items() if change.stage == FAILED)
         models = {model for worker, model in failures if model not in worker.digests}  # otherwise it has tried an entry of its own file
         return [trial for trial in self._open.values() if trial.model in models]
 
-    async def end(self, trials: list[Trial]) -> None:
+    async def end(self, trials: list[ChangeTrial]) -> None:
         """Forget these writes, unless later ones have overtaken them."""
         if trials:
             self._open = {name: trial for name, trial in self._open.items() if trial not in trials}
@@ -84,5 +84,5 @@ class ChangeTrials:
         await self._rows.save(map(_row_of, self._open.values()))
 
 
-def _row_of(trial: Trial) -> tuple[object, ...]:
+def _row_of(trial: ChangeTrial) -> tuple[object, ...]:
     return trial.model, trial.name, trial.revision, trial.previous and attributes(trial.previous, *_STORED)

@@ -18,7 +18,7 @@ from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_pin import HUB_NAME, PIN_DETAILS
 from roost.cluster.models.overrides import pruned, split
 from roost.cluster.models.sources import is_fetched
-from roost.coordinator.admin.change_trials import ChangeTrials, Trial
+from roost.coordinator.admin.change_trials import ChangeTrial, ChangeTrials
 from roost.coordinator.admin.config import ClusterConfig
 from roost.coordinator.admin.pulls import marked
 from roost.coordinator.admin.served_edits import check_keeps_a_worker, is_served, refusal_by_all
@@ -82,7 +82,7 @@ class ConfigEditor:
                     await self._undo(trial)
                 await self._trials.end_succeeded()
 
-    async def _undo(self, trial: Trial) -> None:
+    async def _undo(self, trial: ChangeTrial) -> None:
         config, failed = self._config, self._config.stored.entries.get(trial.which)
 
         def decide(stored: Stored) -> ConfigEntry | None:
@@ -115,7 +115,7 @@ class ConfigEditor:
             self._undone.pop(model, None)
             is_removal = written is None and (previous is None or not overrides_model(previous))
             if not is_removal:
-                await self._trials.begin(Trial(model, which[1], 0 if written is None else written.revision, previous))
+                await self._trials.begin(ChangeTrial(model, which[1], 0 if written is None else written.revision, previous))
             return written
 
     async def put(self, entry: ConfigEntry, *, force: bool = False, is_pending: bool | None = None) -> Written:

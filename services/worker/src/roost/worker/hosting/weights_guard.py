@@ -14,7 +14,7 @@ from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.hub_pin import HubPin
 from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository
-from roost.cluster.models.weights import LocalWeights, Verdict, Weights, WeightsRecord, entry_digest, judge
+from roost.cluster.models.weights import LocalWeights, WeightsId, WeightsRecord, WeightsVerdict, entry_digest, judge
 from roost.service.telemetry.logs import get_logger
 from roost.service.versioned_rows import VersionedRows
 from roost.service.weights_ledger import WeightsLedger
@@ -71,8 +71,8 @@ class WeightsGuard:
         for row in self._rows.read():
             with suppress(ValueError, TypeError):
                 name, entry, weights = row
-                self._known[name] = LocalWeights(entry, weights and Weights(*weights))
-        self._loaded: dict[str, Weights] = {}  # by replica or adapter
+                self._known[name] = LocalWeights(entry, weights and WeightsId(*weights))
+        self._loaded: dict[str, WeightsId] = {}  # by replica or adapter
         self._refreshing = asyncio.Lock()
         self._refreshed_at: float | None = None
 
@@ -124,11 +124,11 @@ class WeightsGuard:
         if (weights := await self._settle(entry)) is not None:
             self._loaded[replica] = weights
 
-    async def _settle(self, entry: ModelSpec) -> Weights | None:
+    async def _settle(self, entry: ModelSpec) -> WeightsId | None:
         read = self._reader.downloaded_weights if downloads_itself(entry) else self._reader.weights_of
         if (weights := await asyncio.to_thread(read, entry)) is None:
             return None
-        if await self._judge(entry, weights) is Verdict.RECORD:
+        if await self._judge(entry, weights) is WeightsVerdict.RECORD:
             before = self._ledger.records.get(entry.name)
             generation = 1 if before is None else before.generation + 1
             pin = await asyncio.to_thread(self._reader.pin_of, entry, weights)
@@ -142,10 +142,10 @@ class WeightsGuard:
                 log.info("model_weights_changed", model=entry.name, effect="workers with the previous weights are left out")
         return weights
 
-    async def _judge(self, entry: ModelSpec, weights: Weights) -> Verdict:
+    async def _judge(self, entry: ModelSpec, weights: WeightsId) -> WeightsVerdict:
         """Return whether weights may serve, or must be recorded first. Raises ModelLoadFailed if they are left out."""
         if self._awaits_rollout(entry):
-            return Verdict.SERVE
+            return WeightsVerdict.SERVE
         now, record = LocalWeights(self._digest_of(entry), weights), self._ledger.records.get(entry.name)
         current = self._cluster.current_entry(entry.name)
         verdict = judge(
@@ -155,9 +155,9 @@ class WeightsGuard:
             is_clusters_entry=current is not None and self._digest_of(current) == now.entry,
             place=self._reader.place_of(self._root_of(entry)),
         )
-        if verdict is not Verdict.RECORD:
+        if verdict is not WeightsVerdict.RECORD:
             await self._remember(entry, weights)
-        if verdict is Verdict.LEAVE_OUT and record is not None:
+        if verdict is WeightsVerdict.LEAVE_OUT and record is not None:
             why = self._why_left_out(entry, record)
             log.warning("model_left_out", model=entry.name, why=why)
             raise ModelLoadFailed(entry.name, why)
@@ -186,7 +186,7 @@ class WeightsGuard:
                 await self._cluster.refresh()
                 self._refreshed_at = time.monotonic()
 
-    async def _remember(self, entry: ModelSpec, weights: Weights) -> None:
+    async def _remember(self, entry: ModelSpec, weights: WeightsId) -> None:
         if self._known.get(entry.name) != (now := LocalWeights(self._digest_of(entry), weights)):
             self._known[entry.name] = now
             await self._rows.save((name, *known) for name, known in self._known.items() if name in self._ledger.records)

@@ -14,7 +14,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.models.hub_pin import COMMIT, HubPin, is_commit
 from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository
-from roost.cluster.models.weights import Weights
+from roost.cluster.models.weights import WeightsId
 from roost.service.gguf.header import shards_of
 from roost.worker.checksums import noted_sha256, short_digest
 from roost.worker.engines.command.command_line import revision_of, takes_revision, template_of
@@ -43,7 +43,7 @@ class WeightsReader:
         self._models_dir = models_dir
         self._environment = environment
 
-    def weights_of(self, entry: ModelSpec) -> Weights | None:
+    def weights_of(self, entry: ModelSpec) -> WeightsId | None:
         """Return the weights that the worker would give a model's server, or None if it does not have them."""
         with suppress(OSError, ValueError, RoostError):  # a load reports what is wrong with a file
             path = next(iter(self._store.files_of(entry)), None) or named_path(entry)
@@ -52,7 +52,7 @@ class WeightsReader:
             origin = self._origin_of(entry, path)
             if entry.quantized_from and not origin:  # its bytes alone may differ between machines
                 return None
-            return Weights(tensor_digest(files), origin)
+            return WeightsId(tensor_digest(files), origin)
         return None
 
     def _origin_of(self, entry: ModelSpec, path: Path) -> str:
@@ -65,17 +65,17 @@ class WeightsReader:
         commit = converted_commit(path) if is_hub_repository(entry.source) else ""
         return _origin(entry, commit)
 
-    def downloaded_weights(self, entry: ModelSpec) -> Weights | None:
+    def downloaded_weights(self, entry: ModelSpec) -> WeightsId | None:
         """Return the weights that a running server has taken from the hub itself, or None if they cannot be told. May ask the hub."""
         commit = revision_of(entry) if takes_revision(entry) and not entry.base else ""
         with suppress(OSError, RoostError):
             if files := self._hub_cache.files_on_disk(self._as_model(entry)):
-                return Weights(tensor_digest(files), _origin(entry, files[0].parent.name))
+                return WeightsId(tensor_digest(files), _origin(entry, files[0].parent.name))
         if commit and not is_commit(commit):  # its cache is out of sight, but it has just asked the hub too
             commit = read_pin(entry.source, self._server_environment(entry)).get(COMMIT, "")
-        return Weights(origin=_origin(entry, commit)) if is_commit(commit) else None
+        return WeightsId(origin=_origin(entry, commit)) if is_commit(commit) else None
 
-    def pin_of(self, entry: ModelSpec, weights: Weights) -> HubPin:
+    def pin_of(self, entry: ModelSpec, weights: WeightsId) -> HubPin:
         """Return what another worker needs to download these weights. It is empty if the entry says all of that. May ask the hub."""
         is_on_hub = entry.source.startswith("hf:")
         if not is_fetched(entry.source) or entry.sha256 or (is_on_hub and is_commit(hub_file(entry.source).revision)):
