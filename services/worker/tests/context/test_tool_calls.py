@@ -509,7 +509,7 @@ async def test_a_retry_takes_over_a_stalled_call_that_has_a_random_seed(tmp_path
         calls.append(call(*arguments))
         return calls[-1]
 
-    body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True, **AGENT}).encode()
+    body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True, "max_tokens": AGENT["max_tokens"]}).encode()
     http = HttpRequest("/v1/chat/completions", body, is_stream=True)
     request = GenerationRequest(model="m", request_id="mine", generation_id=bytes(16), attempt=1, http=http)
     async with serving(tmp_path, TEXT, PLAIN, PRESET) as running:
