@@ -532,10 +532,10 @@ spec:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
           resources:
             limits:
-              memory: 128Mi
+              memory: 256Mi
             requests:
               cpu: 100m
-              memory: 64Mi
+              memory: 96Mi
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - {name: roost-authority, mountPath: /authority, readOnly: true}
@@ -612,10 +612,10 @@ spec:
             periodSeconds: 5
           resources:
             limits:
-              memory: 128Mi
+              memory: 256Mi
             requests:
               cpu: 100m
-              memory: 64Mi
+              memory: 96Mi
           volumeMounts:
             - {name: catalogue, mountPath: /etc/roost, readOnly: true}
             - {name: tmp, mountPath: /tmp}

@@ -64,8 +64,8 @@ pools: {}
 
 sidecars:
   resources:
-    requests: {cpu: 100m, memory: 64Mi}
-    limits: {memory: 128Mi}
+    requests: {cpu: 100m, memory: 96Mi}
+    limits: {memory: 256Mi} # the readiness probe runs in the container too
   env: []
   envFrom: []
 
