@@ -65,7 +65,7 @@ class SchedulerApi:
     def _check_and_admit(self, request: PlacementRequest) -> PlacementRequest:
         if self._check is not None:
             self._check()
-        owner = verified_owner(request.owner)
+        owner = verified_owner(request.cache_owner)
         if owner != request.owner:
             request = replace(request, owner=owner)
         if self._admit is not None:

@@ -49,7 +49,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         session=wire.session,
         last_worker=_last_worker_from_wire(wire) if has_conversation else None,
         input_bytes=TextBytes(wire.input_bytes),
-        owner=stated_owner(wire),
+        owner=stated_owner(wire) if wire.HasField("owner") else None,
     )
     if wire.background:
         request = replace(request, is_background=True, is_continued=wire.continued)
