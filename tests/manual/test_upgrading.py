@@ -111,6 +111,7 @@ def test_a_cluster_is_backed_up_upgraded_and_restored(tmp_path):
             return eventually(has_status)
 
         assert answers(200)
+        first.run("roost api-keys create leaver")
         first.run(BACK_UP)
         first.run(UPGRADE_FIRST)
         assert answers(200)  # from the old worker
@@ -118,9 +119,9 @@ def test_a_cluster_is_backed_up_upgraded_and_restored(tmp_path):
         assert answers(200)
         eventually(lambda: first.run(CHECK).count("current") == 2)
 
-        first.run("roost api-keys revoke grace")
-        assert answers(401)
+        first.run("roost api-keys revoke leaver && roost api-keys create latecomer")
         first.run(RESTORE)
+        assert {"grace", "leaver", "latecomer"} & set(first.run("roost api-keys list").split()) == {"grace"}
         assert answers(200)
 
         # The first machine stops during a response, which still finishes. Then its disk is lost.
