@@ -9,7 +9,7 @@ from typing import Final
 
 from roost.cli.runner import print_stderr
 from roost.client.admin import AdminClient
-from roost.cluster.config_entries import DRAINING, FAILED, FILE, WAITING, ConfigEntry
+from roost.cluster.config_entries import DRAINING, FAILED, UNDONE, WAITING, ConfigEntry
 
 POLL_S: Final = 0.2
 MAX_DRAIN_WAIT_S: Final = 10.0  # a response may take minutes, and the change goes on without the command
@@ -45,11 +45,11 @@ def describe(entry: ConfigEntry, *, is_one_machine: bool) -> Iterator[str]:
         place = "" if is_one_machine else f" on {change.worker}"
         yield f"The change failed{place}: {change.error}"
     if failed:
-        is_in_file = entry.origin == FILE
-        yield "The previous settings still apply:" if is_in_file else "It was undone, so the previous settings still apply:"
+        is_undone = entry.details.get(UNDONE)
+        yield "It was undone, so the previous settings still apply:" if is_undone else "The previous settings still apply:"
         yield from (f"  {each}" for each in failed[0].previous)
-        if is_in_file:
-            yield "Correct the file before a worker restarts."
+        if not is_undone:
+            yield "A worker that restarts gets the new settings, so correct or undo the change first."
     elif entry.changes and is_one_machine:
         yield f"Still changing ({entry.changes[0].stage}). `roost models show {entry.name}` has the result."
     elif entry.changes:

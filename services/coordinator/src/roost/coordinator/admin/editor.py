@@ -12,8 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from roost.cluster.config_entries import FAILED, FOUND, GROUP, KEY, MODEL, SHARED_WITH, ConfigEntry, ModelChange, parse_settings
-from roost.cluster.errors import DatabaseUnavailable, InvalidField
+from roost.cluster.config_entries import FAILED, FOUND, GROUP, KEY, MODEL, SHARED_WITH, UNDONE, ConfigEntry, ModelChange, parse_settings
+from roost.cluster.errors import ChangeRefused, DatabaseUnavailable, InvalidField
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_pin import HUB_NAME, PIN_DETAILS
 from roost.cluster.models.overrides import pruned, split
@@ -101,10 +101,11 @@ class ConfigEditor:
         undone = self._undone.get(self._config.model_of(entry.name)) if self._undone and entry.kind == MODEL else None
         if not undone:
             return entry
-        return replace(entry, changes=(*undone, *(each for each in entry.changes if each.stage != FAILED)))
+        changes = (*undone, *(each for each in entry.changes if each.stage != FAILED))
+        return replace(entry, changes=changes, details_json=json.dumps(entry.details | {UNDONE: True}))
 
-    async def _write(self, which: EntryId, decide: Callable[[Stored], ConfigEntry | None]) -> ConfigEntry | None:
-        """Store an entry. If that changes a model, remember the previous one until the workers have tried the change."""
+    async def _write(self, which: EntryId, decide: Callable[[Stored], ConfigEntry | None], *, may_fail: bool = False) -> ConfigEntry | None:
+        """Store an entry. Unless it `may_fail`, remember a model's previous one until the workers have tried the change."""
         config = self._config
         if which[0] != MODEL:
             return await config.write(which, decide)
@@ -114,7 +115,7 @@ class ConfigEditor:
             written = await config.write(which, decide)
             self._undone.pop(model, None)
             is_removal = written is None and (previous is None or not overrides_model(previous))
-            if not is_removal:
+            if not (is_removal or may_fail):
                 await self._trials.begin(ChangeTrial(model, which[1], 0 if written is None else written.revision, previous))
             return written
 
@@ -197,16 +198,18 @@ class ConfigEditor:
             entry = replace(entry, details_json=_with_earlier_pin(await self.inspect(spec.source, warnings), checked))
         entry = marked(entry, is_pending=is_pending)
 
-        is_guarded = not force and (overrides_model(entry) if current is None else is_served(config.subscribers, current))
+        is_in_use = overrides_model(entry) if current is None else is_served(config.subscribers, current)
+        is_guarded = is_in_use and not force
         if is_guarded:
             await check_keeps_a_worker(config.subscribers, entry)
+        is_for_other_workers = is_in_use and force and await self._is_refused(entry, current)
 
         def decide(stored: Stored) -> ConfigEntry:
             if stored is not checked:
                 rules.check_put(stored, entry)
             return entry
 
-        stored = await self._write(which, decide) or entry
+        stored = await self._write(which, decide, may_fail=is_for_other_workers) or entry
         if is_guarded:
             await self._undo_if_refused(stored, current)
         warnings += await self._distribute(which, current)
@@ -218,6 +221,15 @@ class ConfigEditor:
         elif entry.kind == KEY and entry.settings.get("background"):
             warnings += await self._gateways_without_background()
         return Written(stored, secret, warnings)
+
+    async def _is_refused(self, entry: ConfigEntry, current: ConfigEntry | None) -> bool:
+        """Return whether a change needs `force`. The operator then knows that it fails on the present workers, so it is not undone."""
+        try:
+            if current is None or current.settings_json != entry.settings_json:
+                await check_keeps_a_worker(self._config.subscribers, entry)
+        except ChangeRefused:
+            return True
+        return False
 
     async def _undo_if_refused(self, model: ConfigEntry, previous: ConfigEntry | None) -> None:
         """Put the previous entry back and raise ChangeRefused if every worker has refused a change. Older ones cannot tell beforehand."""
