@@ -17,6 +17,7 @@ from roost.worker.settings import WorkerSettings
 from virtual_cluster.loop import Process, clock
 
 COORDINATOR = "127.0.0.10"
+TRUSTING = {"insecure": True}  # the kernel does not know the virtual network's connections, so it cannot name their owner
 STOP_S = 300.0  # what has not stopped by then hangs
 
 
@@ -87,7 +88,7 @@ class Cluster:
 
     def _coordinator(self):
         database = str(self.folder / "coordinator/roost.db")
-        return coordinator(CoordinatorSettings(host=COORDINATOR, port=9000, models=self.file, database=database))
+        return coordinator(CoordinatorSettings(host=COORDINATOR, port=9000, models=self.file, database=database, **TRUSTING))
 
     def _worker(self, number, *, has_sidecar):
         name, host = f"worker-{number}", f"127.0.0.{20 + number}"
@@ -104,12 +105,14 @@ class Cluster:
             gpu_share=0,
             threads=1,
             **own,
+            **TRUSTING,
         )
         return Service(name, host, lambda: worker(settings))
 
     def _sidecar(self, number):
         host = f"127.0.0.{20 + number}"
-        settings = GossipSettings(node_id=f"worker-{number}", host=host, seeds="127.0.0.20:7946,127.0.0.21:7946", models=self.file)
+        seeds = "127.0.0.20:7946,127.0.0.21:7946"
+        settings = GossipSettings(node_id=f"worker-{number}", host=host, seeds=seeds, models=self.file, **TRUSTING)
         return Service(f"sidecar-{number}", host, lambda: sidecar(settings))
 
     def _gateway(self, number):
