@@ -12,7 +12,7 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
-from roost.cluster.models.hub_pin import COMMIT, HubPin, is_commit
+from roost.cluster.models.hub_pin import COMMIT, HubPin, at_commit, is_commit
 from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository
 from roost.cluster.models.weights import WeightsId
 from roost.service.gguf.header import shards_of
@@ -81,12 +81,20 @@ class WeightsReader:
         if not is_fetched(entry.source) or entry.sha256 or (is_on_hub and is_commit(hub_file(entry.source).revision)):
             return HubPin("")
         if is_hub_repository(entry.source):
-            return HubPin(weights.origin.partition("@")[2])
+            commit = weights.origin.partition("@")[2]
+            return HubPin(commit if commit and self._hub_serves(entry, commit) else "")
         if entry.hub_pin is not None and not entry.hub_pin.is_from_record:
             return entry.hub_pin
         # The hub may have moved on since the download. The checksum then sends other workers to this one's copy.
         sha256 = noted_sha256(self._store.files_of(entry)[0], self._models_dir)
         return HubPin(read_pin(entry.source, self._environment).get(COMMIT, ""), sha256)
+
+    def _hub_serves(self, entry: ModelSpec, commit: str) -> bool:
+        """Return whether the hub serves a repository by its commit. Some mirrors name commits, but serve only branches."""
+        if not downloads_itself(entry):  # the conversion has asked already
+            return True
+        environment, config = self._server_environment(self._as_model(entry)), "adapter_config.json" if entry.base else "config.json"
+        return bool(read_pin(at_commit(entry.source, commit), environment, config))
 
     def place_of(self, entry: ModelSpec) -> str:
         """Return what identifies the folder of a user's own file on this machine, also from within containers, or "" for a download."""

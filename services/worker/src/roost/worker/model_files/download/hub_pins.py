@@ -18,15 +18,18 @@ from roost.worker.model_files.download.hub_names import choose_on_hub
 TIMEOUT_S = 3.0  # a model is added without a pin rather than late
 
 
-def read_pin(source: str, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the details that pin a source, or none if it is not on the hub or that serves no commits, as some mirrors do not. Blocks."""
+def read_pin(source: str, environment: Mapping[str, str], config: str = "config.json") -> dict[str, str]:
+    """Return the details that pin a source, or none if it is not on the hub or that serves no commits, as some mirrors do not. Blocks.
+
+    `config` is a file that a repository of original weights has.
+    """
     if not source.startswith("hf:") or is_offline(environment):
         return {}
     with suppress(Uninspected, RoostError, httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError):
         if needs_file_choice(source) and (chosen := choose_on_hub(source, environment)) is not None:
             source = source_of(hub_file(source), chosen)
         model = hub_file(source)
-        file = replace(model, path=model.path or "config.json")
+        file = replace(model, path=model.path or config)
         with httpx.Client(headers=hub_headers(environment), timeout=TIMEOUT_S) as client:  # the redirect has the headers
             headers = client.head(file_url(environment, file)).headers
             sha256 = headers.get("x-linked-etag", "").strip('"') if model.path else ""
