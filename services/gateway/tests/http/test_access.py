@@ -154,3 +154,9 @@ async def test_a_star_allows_every_origin(cluster):
     async with gateway_for(cluster.scheduler.address, origins="*") as running:
         response = await send(running, "POST", {"origin": "https://any.example"})
     assert (response.status_code, response.headers["access-control-allow-origin"]) == (200, "*")
+
+
+async def test_a_gateway_whose_state_folder_cannot_be_written_serves_without_a_sign_in_link(cluster, tmp_path):
+    (tmp_path / "file").touch()
+    async with gateway_for(cluster.scheduler.address, state_dir=tmp_path / "file" / "state") as running, httpx.AsyncClient() as http:
+        assert (await http.get(f"http://127.0.0.1:{running.http_port}/v1/models")).status_code == 200

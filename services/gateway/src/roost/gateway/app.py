@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from prometheus_client import CollectorRegistry
@@ -61,6 +62,7 @@ from roost.service.auth.docker_host import find_host_addresses
 from roost.service.auth.sign_in import SIGN_IN_FILE
 from roost.service.auth.token_file import TokenFile
 from roost.service.process.rollout import take_rollout_mark
+from roost.service.process.startup import CannotStart
 from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
@@ -111,7 +113,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
     )
     cluster_access = ClusterAccess(settings)
     access = replace(settings.access, keys=cluster_access.keys, has_tenants=settings.tenants is not None)
-    sign_in_token = None if settings.has_credentials else TokenFile(cluster_access.folder / SIGN_IN_FILE)
+    sign_in_token = None if settings.has_credentials else _sign_in_token(cluster_access.folder)
     console_access = replace(access, host_addresses=find_host_addresses(os.environ), sign_in_token=sign_in_token)
     dial = partial(open_native_channel, tls=settings.cluster_tls) if settings.front == "native" else None
     async with contextlib.AsyncExitStack() as stack:
@@ -251,6 +253,15 @@ def _services(client: RoostClient, generations: Generations, backend: Backend, s
             lambda server: endpoint_picking_pb2_grpc.add_ExternalProcessorServicer_to_server(picker, server),
         ),
     )
+
+
+def _sign_in_token(folder: Path) -> TokenFile | None:
+    """Return the token of the console's sign-in link, or None if the state folder cannot hold it. The APIs need neither."""
+    try:
+        return TokenFile(folder / SIGN_IN_FILE)
+    except CannotStart as error:
+        get_logger().warning("sign_in_link_off", why=str(error))
+        return None
 
 
 def _grafana_url() -> str:
