@@ -307,6 +307,27 @@ def test_a_removed_machine_needs_a_token_that_it_has_never_used(first):
         assert revoked.refuses(PeerCertificate(("worker/a",), not_before)) is is_revoked
 
 
+def test_a_backup_that_is_unpacked_over_the_state_folder_brings_no_removed_machine_back(tmp_path):
+    with first_machine_in(tmp_path / "cluster", has_sidecars=True) as first:
+        token = first.token()
+        node, config = first.join("sold", "10.0.0.2", token=token)
+        first.join("kept", "10.0.0.3")
+        backup = shutil.copytree(first.folder.path, tmp_path / "backup")
+        first_machine.remove_machine(first.folder, "sold")
+    shutil.copytree(backup, first.folder.path, dirs_exist_ok=True)
+
+    with first_machine_in(first.folder.path, has_sidecars=True) as first:
+        with pytest.raises(errors.NotAMember):
+            joined_machine.renew(node, config.model_copy(update={"server_port": first.client.port}))
+        with pytest.raises(errors.JoinTokenRevoked):
+            first.join("sold", "10.0.0.2", token=token)
+        assert (first.folder.path / "gossip.keys").read_text() != config.grant.sidecar.gossip_keys
+        first.join("sold", "10.0.0.2")
+
+    with first_machine_in(first.folder.path, has_sidecars=True) as first:
+        assert first.nodes().keys() == {"kept", "sold"}
+
+
 def test_a_renewal_may_move_only_to_the_address_that_it_comes_from(first):
     key = new_key()
     first.issuer.respond(messages.JOIN_PATH, first.request(csr=csr_of(key)), "10.0.0.2")

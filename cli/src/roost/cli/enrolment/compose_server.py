@@ -19,7 +19,7 @@ import typer
 
 from roost.cli.certificates import read_revocations, replace_file
 from roost.cli.enrolment.commands import INIT_DEFAULTS, JOIN_PORT
-from roost.cli.enrolment.first_machine import CLUSTER_FILE
+from roost.cli.enrolment.first_machine import CLUSTER_FILE, remove_revoked_machines
 from roost.cli.enrolment.hosts import canonical_host, is_local_only
 from roost.cli.enrolment.issuer import CertificateIssuer
 from roost.cli.enrolment.server import EnrolmentServer, listening_socket
@@ -84,6 +84,7 @@ async def _serve() -> None:
     folder = StateFolder(Path(os.environ["ROOST_CLUSTER_DIR"]))
     config = config_of(os.environ)
     folder.write(CLUSTER_FILE, config)
+    remove_revoked_machines(folder)
     own = replace(tls_files(folder.path, "coordinator"), authority=None)  # joining machines have no client certificate yet
     server = EnrolmentServer(CertificateIssuer(folder, config), server_context(own, "http/1.1"))
     stop = asyncio.Event()

@@ -16,7 +16,16 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
-from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, make_authority, replace_file, revoke, utc_text
+from roost.cli.certificates import (
+    AUTHORITY,
+    SECRET_MODE,
+    CertificateSubject,
+    make_authority,
+    read_revocations,
+    replace_file,
+    revoke,
+    utc_text,
+)
 from roost.cli.enrolment.background import READY_POLL_S, keep_renewed, wait_until_ready
 from roost.cli.enrolment.hosts import bind_address, default_node_name
 from roost.cli.enrolment.issuer import CertificateIssuer
@@ -39,6 +48,7 @@ from roost.cli.runner import print_stderr
 from roost.cli.subcommands.credentials import OPERATOR, TOKENS
 from roost.client.client import RoostClient
 from roost.cluster.errors import InvalidField
+from roost.service.auth.revocations import revocations_file
 from roost.service.auth.roles import Role
 from roost.service.auth.sign_in import prints_to_journal
 from roost.service.auth.tenants import read_tenants
@@ -109,6 +119,16 @@ def remove_machine(folder: StateFolder, name: str) -> list[str]:
     return token_ids
 
 
+def remove_revoked_machines(folder: StateFolder) -> None:
+    """Remove again the machines that an older copy of the registry has brought back. Raises InvalidField or OSError."""
+    cutoffs = read_revocations(revocations_file(folder.path / AUTHORITY_FILE))
+    with folder.registry() as registry:
+        nodes = registry.nodes
+    for name, node in nodes.items():
+        if cutoffs.get(CertificateSubject(Role.WORKER, name).identity, 0) > node.cutoff:
+            remove_machine(folder, name)
+
+
 def _write_new_gossip_key(folder: StateFolder) -> None:
     replace_file(folder.path / GOSSIP_KEYS_FILE, f"{base64.b64encode(secrets.token_bytes(32)).decode()}\n", SECRET_MODE)
 
@@ -123,6 +143,7 @@ def set_up(folder: StateFolder, config: FirstMachineConfig) -> CertificateIssuer
         if (path / AUTHORITY_FILE).exists():
             raise InvalidField("dir", f"{path} has a CA certificate without {AUTHORITY}.key; restore the key, or choose another --dir")
         make_authority(path, TRUST_DOMAIN)
+    remove_revoked_machines(folder)
     is_moved = config.address_origin == DETECTED and (path / CLUSTER_FILE).exists()  # DHCP may give it a joined machine's old address
     with folder.registry() as registry:
         for name, node in registry.nodes.items():

@@ -105,6 +105,7 @@ class CertificateIssuer:
                 token_id=request.token_id,
                 expires_at=self._expiry(),
                 server=server,
+                cutoff=read_revocations(self._authority.revocations).get(holder.identity, 0),
             )
             grant = self._grant_or_leave_out_address(registry, holder, node, is_detected=request.is_detected)
             self._folder.audit("node_joined", **audited, expires=utc_text(node.expires_at))

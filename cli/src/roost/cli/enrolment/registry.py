@@ -46,7 +46,7 @@ class JoinedNode(BaseModel):
     """A machine that has joined the cluster. `source` is the IP address of its last request. `expires_at` is its certificate's expiry.
 
     `server` is the host at which it reaches the first machine, or empty if it is too old to say. `former_token_ids` are the other
-    tokens with which it has joined.
+    tokens with which it has joined. `cutoff` is its name's entry in the list of revoked certificates when it joined.
     """
 
     public_key: str
@@ -56,6 +56,7 @@ class JoinedNode(BaseModel):
     expires_at: float
     server: str = ""
     former_token_ids: tuple[str, ...] = ()
+    cutoff: int = 0
 
 
 class NodeRegistry(BaseModel):
