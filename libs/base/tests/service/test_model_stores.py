@@ -233,6 +233,15 @@ def test_a_model_whose_template_was_changed_is_left_out_with_the_way_forward(tmp
     assert ["TEMPLATE" in why and "--adopt" in why for why in found.skipped.values()] == [True] * (not is_served)
 
 
+def test_a_model_that_keeps_the_template_of_a_pulled_one_is_served_like_that(tmp_path):
+    store, model = tmp_path / "s", write_header(tmp_path / "m", template=FILE_TEMPLATE)
+    template = b"Knowledge cutoff: 2024. " + STOCK_TEMPLATE
+    in_ollama(store, f"{LIBRARY}/base/latest", model=model, template=template)
+    in_ollama(store, f"{LIBRARY}/m/latest", ("model", "template"), model=model, template=template, system=b"Be brief.")
+    [spec] = find_models(store).specs
+    assert {"base:latest", "m:latest"} <= {spec.name, *spec.other_names}
+
+
 def test_stock_files_in_ollamas_store_are_served_unless_their_projector_is_not(tmp_path):
     store, file = tmp_path / "s", tmp_path / "m"
     in_ollama(store, f"{LIBRARY}/qwen/latest", model=write_header(file, "qwen3"), template=b"{{ .Messages }}")

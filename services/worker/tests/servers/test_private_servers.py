@@ -21,7 +21,7 @@ from roost.worker.engines.upstream.pool import ConnectionPool
 LOCAL = 'preset = "vllm"\nsource = "path:/weights"\n'
 NEEDED = dict.fromkeys(
     ("CUDA_HOME", "NCCL_DEBUG", "VLLM_MAX_TOKENS_PER_EXPERT", "LD_LIBRARY_PATH", "https_proxy", "CC", "HF_HOME", "TRITON_CACHE_DIR"), "x"
-)
+) | dict.fromkeys(("VLLM_SHARED_EXPERTS_STREAM_TOKEN_THRESHOLD", "MOONCAKE_CONFIG_PATH", "RADV_PERFTEST"), "x")
 SECRETS = dict.fromkeys(("HF_TOKEN", "DATABASE_URL", "OPENAI_API_KEY", "VLLM_PROD", "OLLAMA_API_KEY", "ROOST_TOKEN"), "secret")
 
 

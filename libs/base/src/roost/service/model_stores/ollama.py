@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path, PurePath
@@ -53,6 +53,8 @@ class _Named(NamedTuple):
     rank: tuple[bool, int]
     template: str
     is_template_new: bool  # `ollama create` has written it, and has not taken it from another model
+    is_created: bool  # by `ollama create`, as opposed to pulled
+    has_own_words: bool  # its TEMPLATE adds words to a chat
 
 
 def ollama_models(folder: Path, indexes: Iterable[PurePath]) -> FolderModels:
@@ -88,10 +90,11 @@ def ollama_models(folder: Path, indexes: Iterable[PurePath]) -> FolderModels:
     return FolderModels(tuple(by_files.values()), skipped, unapplied)
 
 
-def _changed_templates(found: Iterable[_Named]) -> set[tuple[str, str]]:
-    """Return each pair of weights and TEMPLATE with which a user has replaced the TEMPLATE of a model that is still in the store."""
+def _changed_templates(found: Collection[_Named]) -> set[tuple[str, str]]:
+    """Return each pair of weights and TEMPLATE in which the TEMPLATE is a user's: it replaces another model's, or has its own words."""
+    pulled = {(named.spec.source, named.template) for named in found if not named.is_created}
     originals: dict[str, str] = {}
-    changed = set()
+    changed = {(named.spec.source, named.template) for named in found if named.has_own_words} - pulled
     for named in sorted(found, key=lambda each: each.rank):
         original = originals.setdefault(named.spec.source, named.template)
         if named.is_template_new and named.template != original:
@@ -133,8 +136,7 @@ def _read(name: str, path: Path, blobs: Path) -> _Named:
     is_template_new = bool(template and inherited) and "template" not in inherited
     if template and not _is_chat_template(_text(layers["template"])):
         del layers["template"]
-    elif template:
-        _check_template(_text(layers["template"]), layers["model"], is_created=bool(inherited))
+    adds_words = "template" in layers and _check_template(_text(layers["template"]), layers["model"])
 
     size_bytes = layers["model"].stat().st_size + (projector.stat().st_size if projector else 0)
     request, unapplied = _request_settings(layers)
@@ -144,7 +146,7 @@ def _read(name: str, path: Path, blobs: Path) -> _Named:
     older = blobs.with_name(MANIFESTS[0]).joinpath(*path.parts[-MANIFEST_DEPTH - 1 :])
     named_at = min(path.lstat().st_ctime_ns, path.parent.stat().st_ctime_ns, *filter(None, map(created_ns, (path, older))))
     is_derived = path.parts[-MANIFEST_DEPTH - 1] in _OWN_HOSTS and any(layer.get("from") for layer in listed)
-    return _Named(spec, unapplied, (is_derived, named_at), template, is_template_new)
+    return _Named(spec, unapplied, (is_derived, named_at), template, is_template_new, bool(inherited), adds_words)
 
 
 def _manifest_for_llama_cpp(manifest: dict[str, Any], blobs: Path) -> dict[str, Any]:
@@ -158,11 +160,15 @@ def _manifest_for_llama_cpp(manifest: dict[str, Any], blobs: Path) -> dict[str, 
     raise _UnusableManifest("it has no GGUF file")
 
 
-def _check_template(template: str, model: Path, *, is_created: bool) -> None:
-    """Raise _UnusableManifest if the template in the model's file would give other prompts. Without one, the model takes no chats."""
+def _check_template(template: str, model: Path) -> bool:
+    """Return whether a TEMPLATE adds words to the template in the model's file. Raises _UnusableManifest if it has another format.
+
+    Without a template in its file, the model takes no chats.
+    """
     file_template = find_template(model).decode(errors="replace")
-    if file_template and (has_other_format(template, file_template) or (is_created and has_own_words(template, file_template))):
+    if file_template and has_other_format(template, file_template):
         raise _UnusableManifest(_OWN_TEMPLATE)
+    return bool(file_template) and has_own_words(template, file_template)
 
 
 def _is_chat_template(template: str) -> bool:

@@ -26,10 +26,11 @@ _PREFIXES: Final = (
     *("HF_", "HUGGINGFACE_", "TRANSFORMERS_", "TOKENIZERS_", "SAFETENSORS_", "SENTENCE_TRANSFORMERS_", "TIKTOKEN_", "MODELSCOPE_"),
     *("TORCH", "PYTORCH_", "TRITON_", "FLASHINFER_", "FLASH_ATTENTION_", "XFORMERS_", "DG_", "CUTE_", "OUTLINES_", "XGRAMMAR_"),
     *("NUMBA_", "NUMEXPR_", "RAYON_", "CUPY_", "JAX_", "XLA_", "BNB_", "DNNL_", "ONEDNN_", "TCMALLOC_", "VECLIB_"),
+    *("TVM_FFI_", "TILELANG_", "MOONCAKE_", "RUNAI_STREAMER_"),
     # Accelerators and their interconnects:
     *("NV_", "NVCC_", "NVTE_", "NVSHMEM_", "CUBLAS", "CUDNN_", "CUFILE_", "NCCL_", "RCCL_", "GLOO_", "UCX_", "NIXL_", "FI_", "OMPI_"),
     *("MIOPEN_", "ROCBLAS_", "HIPBLASLT_", "AITER_", "CCL_", "I_MPI_", "OCL_", "ZES_", "TPU_", "PJRT_", "NEURON_", "HABANA_", "PT_HPU_"),
-    *("ASCEND_", "HCCL_", "MUSA_", "OPENVINO_", "__NV_", "__GL"),
+    *("ASCEND_", "HCCL_", "MUSA_", "OPENVINO_", "__NV_", "__GL", "XPU_", "EP_", "RADV_", "MVK_", "DRI_PRIME"),
     # Tools that build or start a server:
     *("SSL_CERT_", "CMAKE_", "CCACHE_", "UV_", "PYENV_", "MAMBA_", "DOCKER_", "CONTAINER_", "CONTAINERS_", "APPTAINER_", "SINGULARITY_"),
 )

@@ -37,7 +37,7 @@ _PREFIXES: Final = (
     *("LLAMA_", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_"),
     *GPU_PREFIXES,
 )
-_SECRET: Final = re.compile(r"(?:^|_)(?:(?:API)?KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIALS?|AUTH)(?:_|$)", re.IGNORECASE)
+_SECRET: Final = re.compile(r"(?:^|_)(?:(?:API)?KEY|TOKEN(?!_THRESHOLD)|SECRET|PASSWORD|PASSWD|CREDENTIALS?|AUTH)(?:_|$)", re.IGNORECASE)
 
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 _PR_SET_NO_NEW_PRIVS: Final = 38

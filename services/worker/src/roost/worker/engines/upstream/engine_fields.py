@@ -10,6 +10,7 @@ from roost.cluster.model_spec import ModelSpec
 from roost.relay.output_fields import Engine, Given, engine_fields
 from roost.relay.routes import Route
 from roost.relay.stream_rules import RANDOM_SEEDS
+from roost.worker.engines.server_flags import has_flag
 from roost.worker.engines.upstream.server import ServerKind
 
 _ENGINES: Final = {ServerKind.LLAMA_CPP: Engine.LLAMA_CPP, ServerKind.VLLM: Engine.VLLM, ServerKind.SGLANG: Engine.SGLANG}
@@ -27,8 +28,8 @@ def fields_for_engine(spec: ModelSpec, kind: ServerKind, route: Route, names: Co
 
 
 def check_seed(spec: ModelSpec, given: Given) -> None:
-    """Raise InvalidField for a caller's seed if the model's server is an SGLang that was started to ignore seeds."""
-    if spec.preset != "sglang" or _SGLANG_SEEDS in spec.args or "--config" in spec.args:
+    """Raise InvalidField for a caller's seed if the model's server is an SGLang that Roost has started to ignore seeds."""
+    if spec.preset != "sglang" or spec.command or _SGLANG_SEEDS in spec.args or has_flag(spec.args, "--config"):
         return
     if given("seed") not in RANDOM_SEEDS and given("temperature") != 0:
         raise InvalidField("seed", f"is ignored by SGLang unless the args of {spec.name} have {_SGLANG_SEEDS}; add that, or leave it out")

@@ -102,10 +102,10 @@ class UpstreamBody:
             self._fields = fields = split_object(bytes(fields[COUNTED_REQUEST])) if self.is_count else fields
             _check_reserved(fields)
             _check_stream(fields)
-            _standardize(fields, route, settings)
+            _standardize(fields, spec, route, settings)
             if settings and (self.is_count or route not in (TOKENIZE, DETOKENIZE)):
                 _apply_settings(fields, settings, route)
-                _standardize(fields, route, NO_SETTINGS)  # the settings may use other names too
+                _standardize(fields, spec, route, NO_SETTINGS)  # the settings may use other names too
             if route.max_tokens_fields:
                 self._apply_limits(spec)
             # llama.cpp would return no tokens for "prompt".
@@ -253,9 +253,9 @@ def _allows_continuing(settings: RequestSettings, spec: ModelSpec) -> bool:
     return all(name in SAMPLING_FIELDS or (name == "stop" and continues_at_stop_strings(spec.engine)) for name in settings.fields)
 
 
-def _standardize(fields: Fields, route: Route, settings: RequestSettings) -> None:
+def _standardize(fields: Fields, spec: ModelSpec, route: Route, settings: RequestSettings) -> None:
     """Give the fields their standard names, apart from those that the settings remove. Raises InvalidField."""
-    if route.task is not Task.GENERATE or route.path in TRANSLATED_PATHS:
+    if route.task is not Task.GENERATE or route.path in TRANSLATED_PATHS or route.path in spec.extra_routes:
         return
     names = [name for name in fields if name not in settings.removed]
     _change(fields, standard_fields(route, names, lambda name: value_of(fields, name, object)))
