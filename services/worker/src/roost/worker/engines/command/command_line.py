@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Final
 
 from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
 from roost.cluster.models.gpu_flags import parallel_flags_of
+from roost.cluster.models.hub_pin import is_commit
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
 from roost.worker.engines.command.python_site.sitecustomize import KEY_FLAG, KEY_VARIABLE
@@ -47,6 +49,7 @@ _ENV: Final = "env."
 # Every `command` gets these, because a wrapper script or an image does not show which server it starts.
 _KEY_VARIABLES: Final = ("LLAMA_API_KEY", "VLLM_API_KEY")
 _ADDRESS_FLAGS: Final = ("--host", "--port", "--uds")
+_SHARED_REVISION_FLAGS: Final = ("--hf-config-path", "--tokenizer-path")  # the server asks their repositories for the model's revision
 _CONTAINER_TOOLS: Final = ("docker", "podman", "nerdctl")
 _AMD_VARIABLES: Final = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 _SLOT_FLAGS: Final = frozenset(
@@ -264,7 +267,24 @@ def takes_revision(spec: ModelSpec) -> bool:
     preset = preset_of(spec)
     if spec.command:
         return any("{revision}" in word for word in (*spec.command, *spec.args))
-    return "{revision}" in preset.command + preset.pinned_file and not has_flag(spec.args, "--revision")
+    if has_flag(spec.args, "--revision") or _names_repository(spec, *_SHARED_REVISION_FLAGS):
+        return False
+    return "{revision}" in preset.command + preset.pinned_file
+
+
+def _names_repository(spec: ModelSpec, *flags: str) -> bool:
+    """Return whether the entry's `args` give one of these flags something other than an absolute path."""
+    words = [part for word in spec.args for part in word.split("=", 1)]
+    return any(flag.replace("_", "-") in flags and not value.startswith("/") for flag, value in pairwise(words))
+
+
+def _tokenizer_args(spec: ModelSpec) -> str:
+    """Return the arguments that keep vLLM from looking for the model's commit in a separate tokenizer's repository."""
+    has_own = spec.preset == "vllm" and is_hub_repository(spec.source) and _names_repository(spec, "--tokenizer")
+    if not has_own or has_flag(spec.args, "--revision", "--tokenizer-revision"):
+        return ""
+    revision = hub_file(spec.source).revision
+    return f" --tokenizer-revision {'main' if is_commit(revision) else revision}"
 
 
 def _file_of(spec: ModelSpec) -> str:
@@ -276,7 +296,7 @@ def preset_parts(spec: ModelSpec) -> dict[str, str]:
     """Return the parts of a preset's command in order, each under the name of what it is for. Those that do not apply are empty."""
     preset = preset_of(spec)
     return {
-        "program": preset.command.replace("{file}", _file_of(spec)),
+        "program": preset.command.replace("{file}", _file_of(spec)) + _tokenizer_args(spec),
         "address": _address_args(spec),
         "defaults": _default_args(spec),
         "context": preset.context_args if spec.context_tokens else "",
