@@ -10,10 +10,10 @@ from openai.types.responses import response_create_params
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.field_names import meant_by
 from roost.cluster.models.request_settings import RequestSettings
-from roost.relay.output_fields import Engine, engine_fields, needs_chat, standard_fields
+from roost.relay.output_fields import FieldDialect, engine_fields, needs_chat, standard_fields
 from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, LLAMA_COMPLETION, MESSAGES, RERANK, RESPONSES, Task
 
-LLAMA, VLLM, SGLANG = Engine
+LLAMA, VLLM, SGLANG = FieldDialect
 SCHEMA = {"type": "integer"}
 FORMAT = {"type": "json_schema", "json_schema": {"name": "response", "schema": SCHEMA}}
 
@@ -90,7 +90,7 @@ def test_what_an_engine_would_ignore_is_rejected_by_name(engine, route, fields):
     assert raised.value.field.partition(".")[0] == next(iter(fields))
 
 
-@pytest.mark.parametrize("engine", Engine)
+@pytest.mark.parametrize("engine", FieldDialect)
 def test_labels_unknown_fields_and_values_without_effect_pass_unchanged(engine):
     fields = {"user": "ada", "trace": 1, "top_a": 0, "speed": 1, "options": {"num_ctx": 8192}, "structured_outputs": {}}
     fields |= {"mirostat": 0, "typical_p": 1.0, "skip_special_tokens": True, "bad_words": [], "use_beam_search": False}

@@ -25,7 +25,7 @@ from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, RESPONSES, Route, Ta
 Given = Callable[[str], object]
 
 
-class Engine(enum.Enum):
+class FieldDialect(enum.Enum):
     """The model servers whose fields are known."""
 
     LLAMA_CPP = "llama.cpp"
@@ -33,19 +33,19 @@ class Engine(enum.Enum):
     SGLANG = "SGLang"
 
 
-_LLAMA, _VLLM, _SGLANG = Engine.LLAMA_CPP, Engine.VLLM, Engine.SGLANG
+_LLAMA, _VLLM, _SGLANG = FieldDialect.LLAMA_CPP, FieldDialect.VLLM, FieldDialect.SGLANG
 
 
 class _Support(NamedTuple):
     """The engines that read a field, the values with which it has no effect, and what to do instead."""
 
-    engines: tuple[Engine, ...] = ()
+    engines: tuple[FieldDialect, ...] = ()
     neutral: tuple[object, ...] = ()
     fix: str = "leave it out"
 
 
 # The one name under which an engine reads a field that has several. An engine that is missing here lacks the field.
-_READ_AS: Final[Mapping[str, Mapping[Engine, str]]] = {
+_READ_AS: Final[Mapping[str, Mapping[FieldDialect, str]]] = {
     "max_tokens": {_LLAMA: "max_tokens", _VLLM: "max_tokens", _SGLANG: "max_tokens"},
     "n": {_LLAMA: "n", _VLLM: "n", _SGLANG: "n"},
     "repeat_penalty": {_LLAMA: "repeat_penalty", _VLLM: "repetition_penalty", _SGLANG: "repetition_penalty"},
@@ -54,7 +54,7 @@ _READ_AS: Final[Mapping[str, Mapping[Engine, str]]] = {
     "include_stop_str_in_output": {_VLLM: "include_stop_str_in_output", _SGLANG: "no_stop_trim"},
     "instruction": {_VLLM: "instruction", _SGLANG: "instruct"},
 }
-_ALSO_READ: Final[Mapping[Engine, tuple[str, ...]]] = {
+_ALSO_READ: Final[Mapping[FieldDialect, tuple[str, ...]]] = {
     _LLAMA: ("max_completion_tokens", "n_predict", "n_cmpl", "reasoning_budget_tokens"),
     _VLLM: ("max_completion_tokens",),
     _SGLANG: ("max_completion_tokens",),
@@ -132,7 +132,7 @@ _RERANKING: Final[Mapping[str, _Support]] = {
 _EMPTY: Final[tuple[object, ...]] = (None, "", [])
 
 # The fields that constrain the output: the kind of constraint, by vLLM's names, and the engines that read the field.
-_CONSTRAINTS: Final[Mapping[str, tuple[str, tuple[Engine, ...]]]] = {
+_CONSTRAINTS: Final[Mapping[str, tuple[str, tuple[FieldDialect, ...]]]] = {
     "ebnf": ("grammar", (_SGLANG,)),
     "grammar": ("grammar", (_LLAMA,)),
     "guided_choice": ("choice", ()),
@@ -205,7 +205,7 @@ def needs_chat(route: Route, names: Collection[str]) -> bool:
     return any(name not in read and (name in CHECKED_FIELDS or respelled(name) or meant_by(name)) for name in names)
 
 
-def engine_fields(engine: Engine, route: Route, names: Collection[str], given: Given) -> dict[str, object]:
+def engine_fields(engine: FieldDialect, route: Route, names: Collection[str], given: Given) -> dict[str, object]:
     """Return the fields to add, so that `engine` applies all of a request. Raises InvalidField for a field that it cannot apply."""
     support = _support_on(route)
     added: dict[str, object] = {}
@@ -232,7 +232,7 @@ def _support_on(route: Route) -> Mapping[str, _Support]:
     return _RERANKING if route.path.endswith("/rerank") else {}
 
 
-def _unsupported(engine: Engine, name: str, support: _Support, given: Given) -> dict[str, object]:
+def _unsupported(engine: FieldDialect, name: str, support: _Support, given: Given) -> dict[str, object]:
     """Return what stands in for a field that the engine lacks. Raises InvalidField unless that has the same effect."""
     value = given(name)
     if value in _EMPTY or value in support.neutral:
@@ -247,7 +247,7 @@ def _unsupported(engine: Engine, name: str, support: _Support, given: Given) -> 
     raise InvalidField(name, f"is not supported by {engine.value}; {support.fix}")
 
 
-def _renamed(engine: Engine, name: str, given: Given) -> dict[str, object]:
+def _renamed(engine: FieldDialect, name: str, given: Given) -> dict[str, object]:
     """Return a field under the name that the engine reads."""
     read_as = _READ_AS[names_of(name)[0]].get(engine, name)
     if name == read_as or name in _ALSO_READ[engine]:
@@ -274,7 +274,7 @@ def _reasoning_fields(names: Collection[str], given: Given) -> dict[str, object]
     return added
 
 
-def _constraint_fields(engine: Engine, route: Route, names: Collection[str], given: Given) -> dict[str, object]:
+def _constraint_fields(engine: FieldDialect, route: Route, names: Collection[str], given: Given) -> dict[str, object]:
     """Return the engine's own fields for a schema, a grammar, a regular expression or a list of choices. Raises InvalidField."""
     found = {name: given(name) for name in names if name in _CONSTRAINTS}
     found = {name: value for name, value in found.items() if value not in _EMPTY}
@@ -294,7 +294,7 @@ def _constraint_fields(engine: Engine, route: Route, names: Collection[str], giv
     return _schema_fields(engine, route, value) if kind == "json" else _pattern_fields(engine, name, kind, value)
 
 
-def _pattern_fields(engine: Engine, name: str, kind: str, value: object) -> dict[str, object]:
+def _pattern_fields(engine: FieldDialect, name: str, kind: str, value: object) -> dict[str, object]:
     if engine is _VLLM:
         return {"structured_outputs": {kind: value}}
     if kind == "choice" and isinstance(value, list):
@@ -338,7 +338,7 @@ def _schema(name: str, value: object) -> object:
     raise InvalidField(name, "must have a JSON schema")
 
 
-def _schema_fields(engine: Engine, route: Route, schema: object) -> dict[str, object]:
+def _schema_fields(engine: FieldDialect, route: Route, schema: object) -> dict[str, object]:
     if engine is _LLAMA and route is not CHAT:
         return {"json_schema": schema}
     fields: dict[str, object] = {"response_format": {"type": "json_schema", "json_schema": {"name": "response", "schema": schema}}}

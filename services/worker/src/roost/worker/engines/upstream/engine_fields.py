@@ -7,13 +7,13 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec
-from roost.relay.output_fields import Engine, Given, engine_fields
+from roost.relay.output_fields import FieldDialect, Given, engine_fields
 from roost.relay.routes import Route
 from roost.relay.stream_rules import RANDOM_SEEDS
 from roost.worker.engines.server_flags import has_flag
 from roost.worker.engines.upstream.server import ServerKind
 
-_ENGINES: Final = {ServerKind.LLAMA_CPP: Engine.LLAMA_CPP, ServerKind.VLLM: Engine.VLLM, ServerKind.SGLANG: Engine.SGLANG}
+_ENGINES: Final = {ServerKind.LLAMA_CPP: FieldDialect.LLAMA_CPP, ServerKind.VLLM: FieldDialect.VLLM, ServerKind.SGLANG: FieldDialect.SGLANG}
 _SGLANG_SEEDS: Final = "--enable-deterministic-inference"
 
 
