@@ -371,8 +371,10 @@ def test_no_change_takes_a_fleets_model_down(fleet):
 
         old = fleet.pods("app.kubernetes.io/component=gateway")
         fleet.database("stop")
+        replaced_first = "roost-gateway-1"
+        wait_until(lambda: ".batch" in fleet.run("kubectl", "exec", replaced_first, "--", "ls", "/var/lib/roost/state/spool"))
         fleet.run("kubectl", "rollout", "restart", "statefulset/roost-gateway")
-        wait_until(lambda: "waiting_for_database" in fleet.run("kubectl", "logs", "--selector=app.kubernetes.io/component=gateway"))
+        wait_until(lambda: "waiting_for_database" in fleet.run("kubectl", "logs", replaced_first))
         fleet.database("start")
         wait_until(lambda: not old & fleet.pods())
     wait_until(lambda: f"\nfirst,{len(fleet.answers)},0," in fleet.roost("usage", "--by", "key", "--csv"))
