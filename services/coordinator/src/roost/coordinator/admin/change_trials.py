@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.config_entries import FAILED, MODEL, ConfigEntry
+from roost.cluster.models.distribution import overrides_model
 from roost.cluster.values import attributes
 from roost.coordinator.admin.subscribers import WORKER, Subscribers
 from roost.service.versioned_rows import VersionedRows
@@ -56,7 +57,9 @@ class ChangeTrials:
         """Record a write. If it overtakes one that is still open, the entry before that one is the last that has worked."""
         earlier = self._open.get(trial.name)
         is_overtaking = earlier is not None and earlier.revision == (trial.previous.revision if trial.previous else 0)
-        self._open[trial.name] = replace(trial, previous=earlier.previous) if earlier is not None and is_overtaking else trial
+        if earlier is not None and is_overtaking and not _has_defined(earlier, trial.previous):
+            trial = replace(trial, previous=earlier.previous)
+        self._open[trial.name] = trial
         self._has_begun.set()
         await self._save()
 
@@ -82,6 +85,11 @@ class ChangeTrials:
 
     async def _save(self) -> None:
         await self._rows.save(map(_row_of, self._open.values()))
+
+
+def _has_defined(trial: ChangeTrial, written: ConfigEntry | None) -> bool:
+    """Return whether a write has added a model. Undoing a later change must not remove it."""
+    return trial.previous is None and written is not None and not overrides_model(written)
 
 
 def _row_of(trial: ChangeTrial) -> tuple[object, ...]:
