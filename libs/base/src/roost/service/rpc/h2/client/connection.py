@@ -125,6 +125,8 @@ class ClientConnection(ClientCallTransport):
         if self._is_lost:
             return
         self._keepalive.has_received = True
+        if self._is_flush_due:  # after a GOAWAY in `data`, libnghttp2 would drop the calls that have begun but are not sent
+            self._flush()
         try:
             self._h2.receive_data(data)
         except ngh2.NGH2Error:
