@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -18,8 +19,9 @@ def new_socket_folder(held: ExitStack) -> Path:
     parents = list(dict.fromkeys(filter(None, (os.environ.get("TMPDIR"), *FALLBACKS))))
     for parent in parents:
         with suppress(OSError):
-            folder = tempfile.TemporaryDirectory(prefix="roost-", dir=Path(parent).absolute(), ignore_cleanup_errors=True)
-            if len(os.fsencode(folder.name)) <= MAX_FOLDER_BYTES and "," not in folder.name:  # llama.cpp splits its hosts at commas
-                return Path(held.enter_context(folder))
-            folder.cleanup()
+            folder = tempfile.mkdtemp(prefix="roost-", dir=Path(parent).absolute())
+            if len(os.fsencode(folder)) <= MAX_FOLDER_BYTES and "," not in folder:  # llama.cpp splits its hosts at commas
+                held.callback(shutil.rmtree, folder, ignore_errors=True)
+                return Path(folder)
+            Path(folder).rmdir()
     raise OSError(f"no folder for its socket can be made in {', '.join(parents)}; set TMPDIR to a writable folder with a short path")

@@ -7,6 +7,7 @@ import json
 import re
 import secrets
 import ssl
+import weakref
 from collections.abc import Awaitable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -130,6 +131,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         self._is_reranker = self._has_pooling = False
         self._folder: SlotFolder | None = None
         self._socket_folder = ExitStack()
+        weakref.finalize(self, self._socket_folder.close)  # a model that fails to load is never closed
         self._slots: ServerSlots | None = None
         self._adapter_models: dict[AdapterFile, OpenAIModel] = {}
         self._loaded_adapters = NO_ADAPTERS
