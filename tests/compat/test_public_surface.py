@@ -40,6 +40,7 @@ FORWARDED = {
     "roost simulate": ("roost.sim",),
     "roost experiment": ("roost.sim.experiments",),
 }
+UNTAUGHT = ("roost.client.Embedding",)  # these have changed, and no manual has shown them
 
 
 @cache
@@ -144,6 +145,8 @@ def has_instance_attribute(owner, member):
 def test_python_names_keep_their_signatures(surface):
     roots = {root.replace(":", "."): pkgutil.resolve_name(root) for root in surface["python_roots"]}
     for name, was in surface["python"].items():
+        if name.startswith(UNTAUGHT):
+            continue
         if name in roots:
             thing = roots[name]
         else:

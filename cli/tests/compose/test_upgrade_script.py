@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 SCRIPT = Path(__file__).parents[3] / "deploy/upgrade.sh"
-# The running cluster has no trusted network, and the Compose files have one.
+# The running cluster is one of 0.6.0.
 DOCKER = """#!/bin/sh
 case "$*" in
-"compose config worker-1") echo "ROOST_TRUSTED_NETWORK: cluster" ;;
+"inspect "*) echo "ROOST_WORKER_INSECURE=true" ;;
 "compose ps --services") printf '%s\\n' $RUNNING ;;
 "compose ps --quiet worker") printf '%s\\n' first second ;;
 *" up "*) echo "$*" ;;

@@ -72,7 +72,7 @@ async def test_the_stream_shows_workers_and_the_last_requests_to_the_operator() 
 
 async def test_other_roles_see_the_cluster_but_not_its_requests(tmp_path: Path) -> None:
     audit = tmp_path / "audit.jsonl"
-    async with running_cluster(audit_log=audit) as cluster, cluster.worker("worker-1", ready=["sim-a"]):
+    async with running_cluster(audit_log=audit, owner_only=False) as cluster, cluster.worker("worker-1", ready=["sim-a"]):
         await cluster.schedule("sim-a", request_id="mine")
         proxy_headers = {"X-Forwarded-For": "203.0.113.7"}
         frame = await first_frame(cluster, **proxy_headers)

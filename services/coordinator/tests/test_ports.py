@@ -100,6 +100,7 @@ async def test_a_stopped_coordinator_leaves_no_thread_and_no_task_behind() -> No
     async with running_cluster() as cluster, cluster.worker("worker-1"):
         await cluster.schedule()
     assert [task for task in asyncio.all_tasks() if "roost" in repr(task) and task is not asyncio.current_task()] == []
+    await asyncio.get_running_loop().shutdown_default_executor()  # its threads belong to the loop
     assert threading.active_count() <= before + 1  # grpc's own poller stays
 
 

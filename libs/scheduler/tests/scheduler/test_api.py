@@ -46,14 +46,14 @@ async def test_a_stream_that_ends_as_a_request_is_queued_leaves_nothing_queued()
     assert (decider.dispatcher.count, replies) == (0, [])
 
 
-async def test_without_a_tenants_file_callers_are_not_distinguished() -> None:
+async def test_without_a_tenants_file_callers_differ_only_in_their_caches() -> None:
     view, records = ClusterView(), DecisionRecords()
     shell = DeciderShell(Decider(view, SchedulerConfig("c1"), rng=random.Random(1), records=records), clock=time.monotonic)
     with pytest.raises(RoostError):
         await SchedulerApi(shell, stop=StopSignal("the test")).schedule(
             PlacementRequest("r1", "sim-a", tenant=Tenant("shop"), requested_priority=9)
         )
-    assert [record.request for record in records.last()] == [PlacementRequest("r1", "sim-a")]
+    assert [record.request for record in records.last()] == [PlacementRequest("r1", "sim-a", owner="shop")]
 
 
 PLAIN = Decision("c1-1", "r1", "w1", "w1:1", Action.SERVE, 0.5, "it has it", 0.25, "expected-wait")

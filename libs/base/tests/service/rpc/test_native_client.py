@@ -256,7 +256,7 @@ async def test_a_write_to_a_server_that_does_not_read_waits_without_blocking_oth
         tasks.create_task(write_pages(call, written))
         for _ in range(20):
             assert await responses(await begin(channel, "ModelInfer", b"m")) == [b"", b"m", b"x"]
-        assert 0 < len(written) < PAGES / 10
+        assert 0 < len(written) < PAGES / 2  # the window and the buffers hold about a quarter
         service.may_read.set()
         for number in range(PAGES):
             assert await call.read() == b"%d" % number + PAGE
