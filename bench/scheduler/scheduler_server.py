@@ -173,7 +173,7 @@ async def serve(reports: list[WorkerState], policy: str, front: Front, security:
     driver = DeciderShell(scheduler, clock=time.monotonic, observers=[metrics])
     streams, stop, log = WorkerStreams("c"), StopSignal("the benchmark"), get_logger().bind()
     plane = WorkerEvents(driver, metrics=metrics, log=log)
-    connections = Connections(plane, streams, welcome=Welcome(1, 3600), stop=stop)
+    connections = Connections(plane, streams, welcome=Welcome(1, 3600), stop=stop, revoked=None)
     operations = Operations(driver, streams, metrics=metrics.commands, log=log)
     coordinator = CoordinatorServicer(plane, connections, operations, Sidecars(), command_timeout_s=1.0)
     servicer = SchedulerServicer(SchedulerApi(driver, stop=stop), plane=scheduler_pb2.PLANE_CENTRAL)

@@ -214,6 +214,7 @@ def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_ov
         assert client.post(url, json=body | {"max_tokens": 2}).headers["x-roost-worker"] == "kept"
 
         eventually(lambda: members() == {"first", "kept"})
+        assert [each["node_id"] for each in roost("state", "--json", coordinator, *operator)["workers"]] == ["kept"]
         assert not roost("members", sidecar_of_kept, *sold)
         assert not roost("state", coordinator, *sold)
         assert not roost(*join("again", "127.0.0.4"), "--no-start")

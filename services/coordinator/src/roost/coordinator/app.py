@@ -233,7 +233,9 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
 
     shell = DeciderShell(decider, clock=time.monotonic, observers=observers, load=send_command, why_skipped=catalogue.file.why_skipped)
     events = WorkerEvents(shell, metrics=metrics, log=log)
-    connections = Connections(events, streams, welcome=Welcome(epoch, settings.dead_after_s), stop=stop)
+    connections = Connections(
+        events, streams, welcome=Welcome(epoch, settings.dead_after_s), stop=stop, revoked=revoked_by(settings.tls_authority)
+    )
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
     sidecars = _sidecars_of(settings)
     tenants = Tenants(settings.tenants)

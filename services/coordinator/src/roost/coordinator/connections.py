@@ -16,6 +16,7 @@ from roost.coordinator.worker_events import WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.scheduler.admin.commands import Command
 from roost.scheduler.admin.streams import WorkerMessage, first_report, serve_stream
+from roost.service.auth.revocations import RevokedCertificates
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write
 
@@ -36,11 +37,14 @@ MessageToWorker = Welcome | Command
 class Connections:
     """Serves each worker's bidirectional stream, which carries state reports to the coordinator and commands to the worker."""
 
-    def __init__(self, events: WorkerEvents, streams: WorkerStreams, *, welcome: Welcome, stop: StopSignal) -> None:
+    def __init__(
+        self, events: WorkerEvents, streams: WorkerStreams, *, welcome: Welcome, stop: StopSignal, revoked: RevokedCertificates | None
+    ) -> None:
         self._events = events
         self._streams = streams
         self._welcome = welcome
         self._stop = stop
+        self._revoked = revoked
 
     async def serve(
         self, messages: Incoming[WorkerMessage], write: Write[MessageToWorker], on_open: Callable[[], None] = lambda: None
@@ -62,7 +66,7 @@ class Connections:
         self._events.report(first, is_streamed=True, stream=number)
         stream = self._streams.open(first.node_id, first.epoch, number)
         on_open()
-        is_clean_close = False
+        is_clean_close, cutoff = False, self._cutoff_of(first.node_id)
 
         def report(state: WorkerState) -> None:
             self._events.report(state, is_streamed=True, stream=number)
@@ -75,3 +79,8 @@ class Connections:
             if self._streams.close(stream) and not self._stop.is_set:
                 ended = self._events.stream_ended if is_clean_close else self._events.stream_lost
                 ended(stream.worker_id, stream.epoch, stream.number)
+                if self._cutoff_of(stream.worker_id) != cutoff:
+                    self._events.worker_removed(stream.worker_id)
+
+    def _cutoff_of(self, worker_id: str) -> int:
+        return 0 if self._revoked is None else self._revoked.cutoff(f"worker/{worker_id}")

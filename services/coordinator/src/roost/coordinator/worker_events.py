@@ -11,7 +11,7 @@ from roost.cluster.worker_state import WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.placement.effects import Effect, LivenessEffect, WorkerChangedEffect
-from roost.placement.inputs import Reported, ReportTimeoutCheck, SchedulerInput, Stopping, StreamEnded, StreamLost
+from roost.placement.inputs import Forgotten, Reported, ReportTimeoutCheck, SchedulerInput, Stopping, StreamEnded, StreamLost
 from roost.scheduler.observers import Observer
 from roost.scheduler.shell import DeciderShell
 from roost.service.telemetry.logs import Logger
@@ -111,6 +111,10 @@ class WorkerEvents:
     def stream_ended(self, worker_id: str, epoch: int, stream: int) -> None:
         """Notify the scheduler that a worker closed its stream cleanly, and so has left the cluster."""
         self.shell.handle_event(StreamEnded(worker_id, epoch, stream))
+
+    def worker_removed(self, worker_id: str) -> None:
+        """Make the scheduler forget a worker whose certificate has been revoked, so that it is not reported as dead."""
+        self.shell.handle_event(Forgotten(worker_id))
 
     def _warn_duplicate_name(self, rejection: WorkerSuperseded) -> None:
         """Log a rate-limited warning that 2 running workers have the same name."""
