@@ -18,7 +18,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.chat import Chat, ChatMessage, Prompt
-from roost.cluster.errors import EngineFailed, InvalidField
+from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
 from roost.worker.engines.interface import Finished, PrefillDone, Resume, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.llama_server.model import LlamaServerModel
@@ -129,6 +129,12 @@ async def test_a_model_without_a_chat_template_rejects_chat_requests(engine: Lla
     with pytest.raises(InvalidField, match=r"options\.chat_template") as rejection:
         await events_of(model, Chat((ChatMessage("user", "the cat"),)), Sampling(max_tokens=3))
     assert rejection.value.field == "messages"
+
+
+@pytest.mark.parametrize("template", ["llama3", "templates/chat.jinja", "{% if %}"])
+async def test_a_template_that_is_none_fails_the_load_by_name(engine: LlamaServerEngine, tmp_path: Path, template: str) -> None:
+    with pytest.raises(ModelLoadFailed, match=r"options\.chat_template"):
+        await engine.load(llama_server_spec(write_tiny_gguf(tmp_path / "m.gguf"), options={"chat_template": template}))
 
 
 async def test_prefill_time_is_reported_except_for_cached_prompts(model: LlamaServerModel) -> None:

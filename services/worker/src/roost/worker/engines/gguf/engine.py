@@ -8,7 +8,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
@@ -18,6 +18,8 @@ from roost.worker.engines.context import FileSource
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess, expected_load_s
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
+
+_NAMED_TEMPLATE: Final = "chatml"  # the only name that llama.cpp takes in place of a template
 
 
 def downloads_projector(spec: ModelSpec, model_path: Path) -> bool:
@@ -99,9 +101,12 @@ class GgufEngine[M: GgufModel](ABC):
         return len(prompt) // MAX_CHARACTERS_PER_TOKEN
 
     async def check(self, spec: ModelSpec) -> None:
-        """Raise ModelLoadFailed if the engine's package is missing or the model's file is unusable."""
+        """Raise ModelLoadFailed if the engine's package is missing, or the model's file or template is unusable."""
         if importlib.util.find_spec(self.package) is None:
             raise ModelLoadFailed(spec.name, self.missing)
+        template = str(spec.options.get("chat_template", ""))
+        if template and "{" not in template and template != _NAMED_TEMPLATE:  # every chat's prompt would be that text
+            raise ModelLoadFailed(spec.name, "options.chat_template must be the text of a Jinja template, not a name or a path")
         await self._files.check(spec)
 
     async def supports_chat(self, spec: ModelSpec) -> bool:

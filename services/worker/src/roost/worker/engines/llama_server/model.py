@@ -171,11 +171,8 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         try:
             ready = await self._process.open({**command, "embeds": self._embeds, "key": key, "slot_folder": f"{folder.path}/"}, weights_id)
         except ModelLoadFailed as error:
-            if self._spec.source.startswith("path:") and not self._spec.adapter_files and _UNREADABLE.search(error.why):
-                raise ModelLoadFailed(self._spec.name, f"{error.why}; {ADOPT_ADVICE}") from error
-            if self._spec.mmproj and "mtmd_init_from_file" in error.why:
-                fix = 'if it belongs to another model, move it away, or give a found model the setting options.mmproj=""'
-                raise ModelLoadFailed(self._spec.name, f"its projector {self._spec.mmproj} does not load; {fix} ({error.why})") from error
+            if why := _with_advice(self._spec, error.why):
+                raise ModelLoadFailed(self._spec.name, why) from error
             raise
         self.size_report, self.gpu_count = parse_sizes(get_str(ready, "sizes")), get_int(ready, "gpu_count")
         server = _server_at(get_str(ready, "address"), self._spec)
@@ -311,6 +308,18 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
 
     def __repr__(self) -> str:
         return f"<LlamaServerModel {self._process}>"
+
+
+def _with_advice(spec: ModelSpec, why: str) -> str:
+    """Return llama.cpp's reason for a failed load with the setting or the step that it lacks, or "" if there is nothing to add."""
+    if spec.source.startswith("path:") and not spec.adapter_files and _UNREADABLE.search(why):
+        return f"{why}; {ADOPT_ADVICE}"
+    if "chat_template" in spec.options and "chat template" in why:
+        return f"its options.chat_template does not parse ({why})"
+    if spec.mmproj and "mtmd_init_from_file" in why:
+        fix = 'if it belongs to another model, move it away, or give a found model the setting options.mmproj=""'
+        return f"its projector {spec.mmproj} does not load; {fix} ({why})"
+    return ""
 
 
 def _is_on_gpu(spec: ModelSpec) -> bool:
