@@ -29,6 +29,7 @@ Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)  # errors from writing to a full or failing disk
 HINT_UNREACHABLE = 'Is Roost running? Start "roost serve" or "roost up", or set --coordinator HOST:PORT or ROOST_COORDINATOR.'
 HINT_NO_GATEWAY = 'Is Roost running? Start "roost serve" or "roost up", or set --url.'
+HINT_RESET = "A server also resets the connection of a revoked certificate."
 
 
 class GatewayUnreachable(ClusterUnreachable):
@@ -133,7 +134,9 @@ def error_text(error: RoostError) -> str:
     """Format an error as one line, with its reason code or a hint for an unreachable cluster."""
     is_wrong_service = isinstance(error, RemoteError) and error.code is grpc.StatusCode.UNIMPLEMENTED
     hint = HINT_NO_GATEWAY if isinstance(error, GatewayUnreachable) else HINT_UNREACHABLE
-    if isinstance(error, ClusterUnreachable) or is_wrong_service:
+    if isinstance(error, ClusterUnreachable) and "Connection reset" in str(error):
+        text = f"{error}. {hint} {HINT_RESET}"
+    elif isinstance(error, ClusterUnreachable) or is_wrong_service:
         text = f"{error}. {hint}"
     elif isinstance(error, InvalidField) and error.field == "name" and error.problem.startswith("'"):  # it begins with the name itself
         text = f"{error.problem} [{reason_of(error)}]"

@@ -177,7 +177,9 @@ async def _admin(
         async with connection.client() as client:
             yield client.admin
     except ClusterUnreachable:
-        print_stderr("roost: if the coordinator is stopped, add --offline on its machine")
+        print_stderr(
+            "roost: if the coordinator is stopped, add --offline on its machine, and for `roost serve` or `roost up` also --state-dir"
+        )
         raise
 
 
