@@ -99,7 +99,7 @@ def test_a_start_from_a_spare_must_be_faster_and_give_the_same_text(changes, sev
 @pytest.mark.parametrize("can_fork", [True, False])
 def test_the_gpu_check_compares_a_plain_vllm_with_one_from_a_spare(roost_on, tmp_path, can_fork):
     gpus, vllm = StandInGpus(tmp_path / "gpus", [400 * MB], llama_cpp=False), StandInVllm(tmp_path / "vllm")
-    (tmp_path / "models.toml").write_text(vllm.entry("a", 'options.env.STAND_IN_TEXT = "the same"', size="200MB"))
+    (tmp_path / "models.toml").write_text(vllm.entry("a", 'options.env.VLLM_STAND_IN_TEXT = "the same"', size="200MB"))
     if not can_fork:
         vllm.fault("fork_fails")
     code, view = roost_on(gpus, "doctor", "--gpu", "--models", tmp_path / "models.toml")

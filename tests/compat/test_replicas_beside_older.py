@@ -62,7 +62,7 @@ def test_older_programs_use_and_unload_a_model_with_two_replicas(tmp_path, monke
             cluster.coordinator.terminate()
             cluster.coordinator.wait()
         else:
-            sidecar = cluster.start_sidecar("w1")
+            sidecar = cluster.start_sidecar("w1", "--insecure")  # the older one has no key of its own
             cluster.start_worker("w1", "--sidecar", sidecar, "--coordinator-host", "")
             roost(sidecar, "load", "m", "--replicas", "2")
         servers = holders(gpus)

@@ -3,6 +3,7 @@
 import json
 import re
 import time
+import urllib.error
 import urllib.parse
 import urllib.request
 from contextlib import contextmanager
@@ -100,6 +101,9 @@ def prometheus_for(cluster, interval="1s"):
     def is_all_up():
         try:
             return observed.value("sum(up)") == len(cluster.metrics_ports) or None
+        except urllib.error.HTTPError as error:  # it is starting
+            error.close()
+            return None
         except OSError:  # it does not listen yet
             return None
 

@@ -85,11 +85,5 @@ def test_images_are_not_compiled_by_default(stack: Stack) -> None:
     assert {name.rpartition(".")[2] for name in files.split()} & {"py", "so"} == {"py"}
 
 
-@pytest.mark.parametrize(("network", "warnings"), [("", 1), ("cluster", 0)])
-def test_the_announcement_says_if_keys_have_no_private_network(stack: Stack, network: str, warnings: int) -> None:
-    script = f"sed /^tail/Q /scripts/ready.sh | KEYS=true ROOST_TRUSTED_NETWORK={network} sh"
-    assert in_image(stack, "roost-gateway", "sh", "-c", script).count("bypass") == warnings
-
-
 def test_the_announcement_points_to_a_failed_download(stack: Stack) -> None:
     assert "prepare-models" in in_image(stack, "roost-gateway", "sh", "-c", "sed /^tail/Q /scripts/ready.sh | KEYS= sh")

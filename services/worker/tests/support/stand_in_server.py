@@ -178,7 +178,7 @@ class Handler(BaseHTTPRequestHandler):
                 os._exit(1)
         facts = {"argv": sys.argv[2:], "env": dict(os.environ), "model": body["model"], "key": self.headers["authorization"]}
         facts |= {"pid": os.getpid(), "salt": body.get("cache_salt"), "cache_tokens": cache_tokens, "priority": body.get("priority")}
-        chunk = {"choices": [{"text": os.environ.get("STAND_IN_TEXT") or json.dumps(facts), "finish_reason": "stop"}]}
+        chunk = {"choices": [{"text": os.environ.get("VLLM_STAND_IN_TEXT") or json.dumps(facts), "finish_reason": "stop"}]}
         if body.get("stream") is False:
             self.respond(200, json.dumps(chunk).encode())
             return

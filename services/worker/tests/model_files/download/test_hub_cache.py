@@ -80,7 +80,8 @@ async def test_the_servers_weights_are_fetched_once_into_its_cache(tmp_path, hub
         async with worker_with(tmp_path, entry(tmp_path, kind, more.replace("TMP", str(tmp_path)))) as running:
             assert ("a" in running.reporter.state().stored) == is_cached
             await complete(running, "a")
-        assert (cached(tmp_path / cache), not hub.asked) == (taken, is_cached)
+        downloads = [each for each in hub.asked if not each.startswith("HEAD")]  # a name's first load checks its commit
+        assert (cached(tmp_path / cache), not downloads) == (taken, is_cached)
 
 
 def test_the_listing_waits_out_one_rate_limit_after_another(hub, monkeypatch):
