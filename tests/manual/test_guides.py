@@ -89,7 +89,7 @@ class Reader:
 
     def install_gpu_and_vllm(self):
         gpus = StandInGpus(self._folder / "gpus", [24_000 * MB], llama_cpp=False)
-        vllm = StandInVllm(self._folder / "vllm")
+        vllm = StandInVllm(self._folder / "vllm", packages=("vllm", "torch", "transformers"))  # Roost needs the real uvicorn
         self._environment |= gpus.environment | {"VLLM_STAND_IN_TEXT": "Hello"}
         self._environment["PYTHONPATH"] += f"{os.pathsep}{vllm.site}"
         self._environment["PATH"] = f"{vllm.program.parent}{os.pathsep}{self._environment['PATH']}"
