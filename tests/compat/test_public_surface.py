@@ -40,7 +40,7 @@ FORWARDED = {
     "roost simulate": ("roost.sim",),
     "roost experiment": ("roost.sim.experiments",),
 }
-UNTAUGHT = ("roost.client.Embedding",)  # these have changed, and no manual has shown them
+CHANGED = ("roost.client.Embedding",)  # the changelog has their upgrade steps
 
 
 @cache
@@ -145,7 +145,7 @@ def has_instance_attribute(owner, member):
 def test_python_names_keep_their_signatures(surface):
     roots = {root.replace(":", "."): pkgutil.resolve_name(root) for root in surface["python_roots"]}
     for name, was in surface["python"].items():
-        if name.startswith(UNTAUGHT):
+        if name.startswith(CHANGED):
             continue
         if name in roots:
             thing = roots[name]
