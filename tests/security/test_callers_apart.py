@@ -1,13 +1,18 @@
 """Each key and token owns its prompt cache and stored responses on real llama.cpp, unless it names a tenant."""
 
 import itertools
+import subprocess
+from contextlib import suppress
 
+import httpx
 import pytest
 from engine_subjects import needs_xllamacpp
 from example_cluster import needs
+from foreground import eventually
 from installed_servers import SEARCH_PATH
 from serve_process import serving
 from tiny_gguf import TINY_KINDS
+from unique_ports import free_port
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("callers apart")]
 
@@ -86,3 +91,29 @@ def test_a_server_that_assigns_its_own_slots_reuses_prompts_only_while_it_has_on
         for path in PATHS:
             reuses(served, ada, text, path)
             assert not reuses(served, eve, text, path), path
+
+
+@needs("llama-server")
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_server_that_outlives_roost_gives_a_keys_prompt_to_nobody(tmp_path, is_revoked):
+    def is_up():
+        with suppress(httpx.TransportError):
+            return httpx.get(f"{url}/health", trust_env=False).is_success
+
+    TINY_KINDS["dense"](tmp_path / "m.gguf", trained=4096, only_words=True)
+    url, text = f"http://127.0.0.1:{(port := free_port())}", letter()
+    (models := tmp_path / "models.toml").write_text(f'[models.m]\nengine = "openai"\nsource = "{url}/v1#m"\nsize = "100MB"')
+    command = ["llama-server", "--model", tmp_path / "m.gguf", "--port", str(port), "--parallel", "1", "--alias", "m", "--threads", "1"]
+    with subprocess.Popen(command, env={"PATH": SEARCH_PATH}, stderr=subprocess.DEVNULL) as server:
+        try:
+            eventually(is_up)
+            with serving(tmp_path, models) as served:
+                own = letter()
+                assert [reuses(served, {}, own) for _ in range(2)] == [False, True]
+                reuses(served, key_of(served, "ada"), text)
+                if is_revoked:
+                    served.roost("api-keys", "revoke", "ada")
+            with serving(tmp_path, models) as served:
+                assert not reuses(served, {}, text)
+        finally:
+            server.kill()

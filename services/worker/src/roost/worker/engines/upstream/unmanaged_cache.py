@@ -6,7 +6,8 @@ from __future__ import annotations
 class UnmanagedCache:
     """Allows reuse for as long as the server's cache can hold only one owner's prompts.
 
-    `is_new`: this worker has just started the server. Any other server may hold prompts from before, or from other workers.
+    `is_new`: this worker has just started the server. Any other server may hold prompts from before, or from other workers, so only the
+    owner "" may reuse them. Gateways stop naming it once the cluster has a key.
     """
 
     def __init__(self, *, is_new: bool) -> None:
