@@ -23,9 +23,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from hang_timeout import HANG_TIMEOUT_S
+from table_checks import assert_command_whole
 
-from roost.cli.certificates import certificate_pem, new_key
-from roost.cli.enrolment import errors, first_machine, joined_machine, messages, own_hosts
+from roost.cli.certificates import MAX_NAME, CertificateSubject, certificate_pem, new_key, read_revocations, revoke
+from roost.cli.enrolment import errors, first_machine, joined_machine, messages, own_hosts, removal
 from roost.cli.enrolment.client import EnrolmentClient
 from roost.cli.enrolment.commands import INIT_DEFAULTS, stored_database
 from roost.cli.enrolment.compose_server import config_of
@@ -41,6 +42,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
 from roost.gateway.settings import GatewaySettings
 from roost.service.auth.revocations import PeerCertificate, RevokedCertificates
+from roost.service.auth.roles import Role
 from roost.service.rpc.channels import open_channel
 from roost.service.rpc.server_tls import server_context
 
@@ -291,11 +293,17 @@ def test_renewal_needs_membership_and_the_members_key(first):
     assert first.audited()[-1].items() >= {"event": "renewal_refused", "reason": "NOT_A_MEMBER", "node": "a"}.items()
 
 
+@pytest.mark.parametrize("command", ["nodes", "join-token"])
+def test_the_tables_of_machines_and_tokens_are_whole_in_a_narrow_terminal(first, command):
+    first.join("gpu-pool-h100-europe-west4-a-7f9c0001", "gpu-7f9c0001.europe-west4-a.compute.example.internal", "10.100.200.250")
+    assert_command_whole(command, "list", "--dir", str(first.folder.path))
+
+
 def test_a_removed_machine_needs_a_token_that_it_has_never_used(first):
     used, unused = [first.token(), first.token()], first.token()
     for token in used:
         _, config = first.join("a", "10.0.0.2", token=token)
-    first_machine.remove_machine(first.folder, "a")
+    removal.remove_machine(first.folder, "a")
     for token in used:
         with pytest.raises(errors.JoinTokenRevoked):
             first.join("b", "10.0.0.2", token=token)
@@ -313,7 +321,7 @@ def test_a_backup_that_is_unpacked_over_the_state_folder_brings_no_removed_machi
         node, config = first.join("sold", "10.0.0.2", token=token)
         first.join("kept", "10.0.0.3")
         backup = shutil.copytree(first.folder.path, tmp_path / "backup")
-        first_machine.remove_machine(first.folder, "sold")
+        removal.remove_machine(first.folder, "sold")
     shutil.copytree(backup, first.folder.path, dirs_exist_ok=True)
 
     with first_machine_in(first.folder.path, has_sidecars=True) as first:
@@ -326,6 +334,42 @@ def test_a_backup_that_is_unpacked_over_the_state_folder_brings_no_removed_machi
 
     with first_machine_in(first.folder.path, has_sidecars=True) as first:
         assert first.nodes().keys() == {"kept", "sold"}
+
+
+@pytest.mark.parametrize("is_sold_first", [False, True])
+def test_a_rebuilt_first_machine_gets_its_revocations_back_from_a_member(tmp_path, is_sold_first):
+    def renewed(node, config):
+        return joined_machine.renew(node, config.model_copy(update={"server_port": first.client.port}))
+
+    with first_machine_in(tmp_path / "cluster") as first:
+        sold, (kept, config) = first.join("sold", "10.0.0.2"), first.join("kept", "10.0.0.3")
+        backup = shutil.copytree(first.folder.path, tmp_path / "backup")
+        removal.remove_machine(first.folder, "sold")
+        revoke(first.folder.path, [CertificateSubject(Role.OPERATOR, "ada")])
+        config = renewed(kept, config)
+
+    with first_machine_in(backup) as first:
+        certificate = (renewed(*sold) if is_sold_first else sold[1]).grant.certificate
+        renewed(kept, config)
+        with pytest.raises(errors.NotAMember):
+            renewed(*sold)
+    revoked = RevokedCertificates(backup / "authority.revoked")
+    not_before = x509.load_pem_x509_certificate(certificate.encode()).not_valid_before_utc.timestamp()
+    assert revoked.refuses(PeerCertificate(("worker/sold",), not_before))
+    assert revoked.cutoff("operator/ada")
+
+
+def test_a_member_cannot_make_up_a_revocation(first):
+    revoke(first.folder.path, [CertificateSubject(Role.OPERATOR, "ada")])
+    node, config = first.join("a", "10.0.0.2")
+    forged = config.grant.latest_revoked.model_copy(update={"revoked": {"operator/operator": 2**40}})
+    joined_machine.renew(node, config.model_copy(update={"grant": config.grant.model_copy(update={"latest_revoked": forged})}))
+    assert read_revocations(first.folder.path / "authority.revoked").keys() == {"operator/ada"}
+
+
+def test_a_long_list_of_revocations_does_not_stop_renewals(first):
+    revoke(first.folder.path, [CertificateSubject(Role.COORDINATOR, str(number).zfill(MAX_NAME)) for number in range(2000)])
+    assert len(joined_machine.renew(*first.join("a", "10.0.0.2")).grant.revoked) == 2000
 
 
 def test_a_renewal_may_move_only_to_the_address_that_it_comes_from(first):

@@ -1,18 +1,11 @@
 """The tables of the commands cut nothing at 60, 80 and 120 columns, in a cluster with long names."""
 
-import sys
-
 import httpx
 import pytest
 from foreground import eventually
 from hang_timeout import HANG_TIMEOUT_S
 from managed_cluster import SIMULATED, managed_cluster
-from table_checks import assert_whole
-from typer.testing import CliRunner
-
-from roost.cli import simulate
-from roost.cli.app import build_app
-from roost.cli.output.table import TextTable
+from table_checks import assert_command_whole
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("table commands")]
 
@@ -68,18 +61,5 @@ def cluster(tmp_path_factory):
     ids=lambda command: command[:20],
 )
 def test_a_commands_tables_are_whole(cluster, monkeypatch, command):
-    def record(table, console, options):
-        printed.append(table)
-        return render(table, console, options)
-
-    printed, render, words = [], TextTable.__rich_console__, command.split()
-    with monkeypatch.context() as patch:
-        patch.chdir(cluster.folder)
-        patch.setattr(sys, "argv", ["roost", *words])
-        patch.setattr(TextTable, "__rich_console__", record)
-        # `roost simulate` would replace this process with its own program.
-        app, arguments = (simulate.build_app(), words[1:]) if words[0] == "simulate" else (build_app(words[0]), words)
-        done = CliRunner().invoke(app, arguments, env={"ROOST_COORDINATOR": cluster.address})
-    assert (done.exit_code, bool(printed)) == (0, True), done.output
-    for table in printed:
-        assert_whole(table)
+    monkeypatch.chdir(cluster.folder)
+    assert_command_whole(*command.split(), ROOST_COORDINATOR=cluster.address)

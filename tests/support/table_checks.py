@@ -1,10 +1,17 @@
 """Check that a table of the `roost` command loses nothing in a narrow terminal."""
 
 import io
+import sys
 from collections import Counter
 
+import pytest
 from rich.cells import cell_len
 from rich.console import Console
+from typer.testing import CliRunner
+
+from roost.cli import simulate
+from roost.cli.app import build_app
+from roost.cli.output.table import TextTable
 
 WIDTHS = (60, 80, 120)
 
@@ -26,3 +33,22 @@ def assert_whole(table):
         words = [word for row in shown.rows for cell in row.cells for word in cell.plain.split()] + " ".join(shown.columns).split()
         assert not Counter(word for word in words if cell_len(word) <= width) - Counter(text.split()), text
         assert all(word in "".join(text.split()) for word in words), text
+
+
+def assert_command_whole(*words, stdin=None, **environment):
+    """Run a command in this process, and check each table that it prints."""
+
+    def record(table, console, options):
+        printed.append(table)
+        return render(table, console, options)
+
+    printed, render = [], TextTable.__rich_console__
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "argv", ["roost", *words])
+        patch.setattr(TextTable, "__rich_console__", record)
+        # `roost simulate` would replace this process with its own program.
+        app, arguments = (simulate.build_app(), words[1:]) if words[0] == "simulate" else (build_app(words[0]), words)
+        done = CliRunner().invoke(app, arguments, input=stdin, env=environment)
+    assert (done.exit_code, bool(printed)) == (0, True), done.output
+    for table in printed:
+        assert_whole(table)

@@ -8,7 +8,8 @@ import ipaddress
 import os
 import re
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -20,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from roost.cluster.errors import InvalidField
-from roost.service.auth.revocations import cutoffs_text, read_cutoffs, revocations_file
+from roost.service.auth.revocations import Cutoffs, cutoffs_text, merged, read_cutoffs, revocations_file
 from roost.service.auth.roles import Role
 from roost.service.files import PRIVATE_FOLDER, SHARED, make_folder, open_file
 from roost.service.process.startup import CannotStart
@@ -142,15 +143,27 @@ def revoke(folder: Path, holders: Iterable[CertificateSubject]) -> Path:
 
     Raises InvalidField if there is no CA or its list is damaged, or OSError.
     """
-    file = load_authority(folder).revocations
-    with (folder / f"{AUTHORITY}.key").open("rb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        cutoffs = read_revocations(file)
+    with _revocations(folder) as cutoffs:
         not_before = int(time.time() - BACKDATE.total_seconds())  # of a certificate that is signed now
         for holder in holders:
             cutoffs[holder.identity] = max(not_before, cutoffs.get(holder.identity, 0) + 1)
+    return load_authority(folder).revocations
+
+
+def revoke_again(folder: Path, earlier: Cutoffs) -> None:
+    """Add entries that the CA's list had before. Raises like `revoke`."""
+    with _revocations(folder) as cutoffs:
+        cutoffs.update(merged(cutoffs, earlier))
+
+
+@contextmanager
+def _revocations(folder: Path) -> Iterator[dict[str, int]]:
+    """Lock the CA's list, and save the block's changes to it."""
+    file = load_authority(folder).revocations
+    with (folder / f"{AUTHORITY}.key").open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield (cutoffs := read_revocations(file))
         replace_file(file, cutoffs_text(cutoffs), SHARED)
-    return file
 
 
 def read_revocations(file: Path) -> dict[str, int]:

@@ -86,6 +86,7 @@ class EnrolmentClient:
         get_hosts: Callable[[], tuple[str, ...]],
         *,
         is_detected: bool = False,
+        latest_revoked: messages.SignedRevocations | None = None,
     ) -> EnrolmentGrant:
         """Get new certificates for a machine that has joined with `key`, even if its current certificates have expired.
 
@@ -96,7 +97,9 @@ class EnrolmentClient:
         def request() -> messages.RenewRequest:
             hosts = get_hosts()
             signature = key.sign(messages.renewal_statement(pin_of(authority), name, hosts), ec.ECDSA(hashes.SHA256()))
-            return messages.RenewRequest(name=name, hosts=hosts, signature=signature.hex(), server=self.host, is_detected=is_detected)
+            return messages.RenewRequest(
+                name=name, hosts=hosts, signature=signature.hex(), server=self.host, is_detected=is_detected, latest_revoked=latest_revoked
+            )
 
         return self._post(messages.RENEW_PATH, request, EnrolmentGrant, authority)
 

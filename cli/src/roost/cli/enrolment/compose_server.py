@@ -19,9 +19,10 @@ import typer
 
 from roost.cli.certificates import read_revocations, replace_file
 from roost.cli.enrolment.commands import INIT_DEFAULTS, JOIN_PORT
-from roost.cli.enrolment.first_machine import CLUSTER_FILE, remove_revoked_machines
+from roost.cli.enrolment.first_machine import CLUSTER_FILE
 from roost.cli.enrolment.hosts import canonical_host, is_local_only
 from roost.cli.enrolment.issuer import CertificateIssuer
+from roost.cli.enrolment.removal import remove_revoked_machines
 from roost.cli.enrolment.server import EnrolmentServer, listening_socket
 from roost.cli.enrolment.services import tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, FirstMachineConfig, StateFolder

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 import os
-import secrets
 import shlex
 import time
 from collections.abc import Mapping, Sequence
@@ -21,9 +19,7 @@ from roost.cli.certificates import (
     SECRET_MODE,
     CertificateSubject,
     make_authority,
-    read_revocations,
     replace_file,
-    revoke,
     utc_text,
 )
 from roost.cli.enrolment.background import READY_POLL_S, keep_renewed, wait_until_ready
@@ -33,6 +29,7 @@ from roost.cli.enrolment.join_token import new_join_token
 from roost.cli.enrolment.messages import TRUST_DOMAIN
 from roost.cli.enrolment.own_hosts import DETECTED, choose_hosts, watch_address
 from roost.cli.enrolment.registry import NodeRegistry
+from roost.cli.enrolment.removal import remove_revoked_machines, write_new_gossip_key
 from roost.cli.enrolment.server import EnrolmentServer, listening_socket
 from roost.cli.enrolment.services import enter_directory_of, first_machine_processes, local_host, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, FirstMachineConfig, StateFolder
@@ -48,7 +45,6 @@ from roost.cli.runner import print_stderr
 from roost.cli.subcommands.credentials import OPERATOR, TOKENS
 from roost.client.client import RoostClient
 from roost.cluster.errors import InvalidField
-from roost.service.auth.revocations import revocations_file
 from roost.service.auth.roles import Role
 from roost.service.auth.sign_in import prints_to_journal
 from roost.service.auth.tenants import read_tenants
@@ -105,34 +101,6 @@ def create_join_line(folder: StateFolder, ttl_s: float) -> str:
     return shlex.join(["roost", "join", join(config.hosts[0], config.port), token.text])
 
 
-def remove_machine(folder: StateFolder, name: str) -> list[str]:
-    """Remove a joined machine, revoke its credentials, and return the IDs of the join tokens that this revokes. Raises InvalidField.
-
-    This machine's services follow the changed files. The other machines fetch them: see `joined_machine.follow_revocations`.
-    """
-    with folder.registry() as registry:
-        token_ids = registry.remove(name, time.time())
-        folder.audit("node_removed", node=name, revoked_token_ids=token_ids)
-        revoke(folder.path, [CertificateSubject(role, name) for role in (Role.WORKER, Role.SIDECAR)])
-        if (folder.path / GOSSIP_KEYS_FILE).exists():  # all members share the key
-            _write_new_gossip_key(folder)
-    return token_ids
-
-
-def remove_revoked_machines(folder: StateFolder) -> None:
-    """Remove again the machines that an older copy of the registry has brought back. Raises InvalidField or OSError."""
-    cutoffs = read_revocations(revocations_file(folder.path / AUTHORITY_FILE))
-    with folder.registry() as registry:
-        nodes = registry.nodes
-    for name, node in nodes.items():
-        if cutoffs.get(CertificateSubject(Role.WORKER, name).identity, 0) > node.cutoff:
-            remove_machine(folder, name)
-
-
-def _write_new_gossip_key(folder: StateFolder) -> None:
-    replace_file(folder.path / GOSSIP_KEYS_FILE, f"{base64.b64encode(secrets.token_bytes(32)).decode()}\n", SECRET_MODE)
-
-
 def set_up(folder: StateFolder, config: FirstMachineConfig) -> CertificateIssuer:
     """Prepare the state folder of `roost init`: create any missing CA and tokens, renew this machine's certificates and save `config`.
 
@@ -156,7 +124,7 @@ def set_up(folder: StateFolder, config: FirstMachineConfig) -> CertificateIssuer
         lines = line_for(api_key, Role.CLIENT, "first"), line_for(console_token, Role.OPERATOR, OPERATOR)
         replace_file(path / TOKENS, "".join(f"{line}\n" for line in lines), SECRET_MODE)
     if config.has_sidecars and not (path / GOSSIP_KEYS_FILE).exists():
-        _write_new_gossip_key(folder)
+        write_new_gossip_key(folder)
     issuer = CertificateIssuer(folder, config)
     issuer.renew_own()
     replace_file(path / ENVIRONMENT_FILE, _operator_environment(folder, config), SECRET_MODE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import heapq
 import time
 from collections.abc import Callable
 from typing import Final, cast
@@ -20,18 +21,21 @@ from roost.cli.certificates import (
     load_or_create_key,
     read_revocations,
     replace_file,
+    revoke_again,
     utc_text,
 )
 from roost.cli.enrolment import messages
 from roost.cli.enrolment.errors import AddressNotAllowed, EnrolmentRejected, NodeNameTaken, NotAMember, WrongCluster
 from roost.cli.enrolment.hosts import canonical_host, canonical_hosts, init_command
 from roost.cli.enrolment.join_token import pin_of, public_key_pem
-from roost.cli.enrolment.messages import AuthorityRequest, EnrolmentGrant, EnrolRequest, JsonRecord, RenewRequest
+from roost.cli.enrolment.messages import AuthorityRequest, EnrolmentGrant, EnrolRequest, JsonRecord, RenewRequest, SignedRevocations
 from roost.cli.enrolment.registry import JoinedNode, NodeRegistry
+from roost.cli.enrolment.removal import remove_revoked_machines
 from roost.cli.enrolment.state import GOSSIP_KEYS_FILE, FirstMachineConfig, StateFolder, first_problem
 from roost.cli.subcommands.credentials import LOCAL_HOSTS
 from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
+from roost.service.auth.revocations import Cutoffs, merged
 from roost.service.auth.roles import Role
 from roost.service.files import SHARED
 from roost.service.process.addresses import is_lost, join
@@ -114,10 +118,12 @@ class CertificateIssuer:
     def _renew(self, body: bytes, source: str, audited: AuditFields) -> JsonRecord:
         request = RenewRequest.model_validate_json(body)
         audited.update(node=request.name, hosts=request.hosts)
+        if request.latest_revoked is not None:
+            self._take_back(request.latest_revoked)
         with self._folder.registry() as registry:
             known = registry.nodes.get(request.name)
             statement = messages.renewal_statement(self._pin, request.name, request.hosts)
-            if known is None or not _is_signed_by(known, statement, request.signature):
+            if known is None or not _is_signed_by(_stored_key(known), statement, request.signature):
                 raise NotAMember(f"{request.name} is not a member of this cluster, or was removed; join again with a new token")
             holder = _requested_holder(request.name, request.hosts)
             # Without a token, a machine may add only the address that its request comes from, as after a new DHCP lease.
@@ -130,6 +136,21 @@ class CertificateIssuer:
             grant = self._grant_or_leave_out_address(registry, holder, node, is_detected=request.is_detected)
             self._folder.audit("certificate_renewed", **audited, expires=utc_text(node.expires_at))
         return grant
+
+    def _take_back(self, latest: SignedRevocations) -> None:
+        """Apply the revocations that this CA has signed, but that its list lacks since a restore. Anybody may bring them."""
+        present = read_revocations(self._authority.revocations)
+        if merged(present, latest.revoked) == present:
+            return
+        if _is_signed_by(self._authority.key.public_key(), messages.revocations_statement(latest.revoked), latest.signature):
+            revoke_again(self._folder.path, latest.revoked)
+            self._folder.audit("revocations_recovered", holders=sorted(latest.revoked.keys() - present.keys()))
+            remove_revoked_machines(self._folder)
+
+    def _signed_latest(self, revoked: Cutoffs) -> SignedRevocations:
+        latest = dict(heapq.nlargest(messages.MAX_SIGNED_REVOCATIONS, revoked.items(), key=lambda entry: entry[1]))
+        signature = self._authority.key.sign(messages.revocations_statement(latest), ec.ECDSA(hashes.SHA256()))
+        return SignedRevocations(revoked=latest, signature=signature.hex())
 
     def _check_server_host(self, server: str) -> str:
         """Return the host that a machine has dialled. Reject it if the coordinator's certificate lacks it, because TLS would fail."""
@@ -173,12 +194,14 @@ class CertificateIssuer:
                 grpc_port=config.sidecar_port,
                 seeds=tuple(join(host, config.gossip_port) for host in (config.hosts[0], *others[:MAX_OTHER_SEEDS])),
             )
+        revoked = read_revocations(self._authority.revocations)
         return EnrolmentGrant(
             certificate=self._sign(holder, key),
             coordinator_port=config.coordinator_port,
             sidecar=sidecar,
             hosts=holder.hosts,
-            revoked=read_revocations(self._authority.revocations),
+            revoked=revoked,
+            latest_revoked=self._signed_latest(revoked) if revoked else None,
         )
 
     def _expiry(self) -> float:
@@ -212,9 +235,9 @@ def _stored_key(node: JoinedNode) -> ec.EllipticCurvePublicKey:
     return cast("ec.EllipticCurvePublicKey", serialization.load_pem_public_key(node.public_key.encode()))
 
 
-def _is_signed_by(node: JoinedNode, statement: bytes, signature: str) -> bool:
+def _is_signed_by(key: ec.EllipticCurvePublicKey, statement: bytes, signature: str) -> bool:
     try:
-        _stored_key(node).verify(bytes.fromhex(signature), statement, ec.ECDSA(hashes.SHA256()))
+        key.verify(bytes.fromhex(signature), statement, ec.ECDSA(hashes.SHA256()))
     except InvalidSignature, ValueError:
         return False
     return True

@@ -97,7 +97,9 @@ def renew(folder: StateFolder, config: JoinedMachineConfig, *, is_starting: bool
         return hosts
 
     key = load_or_create_key(folder.path / NODE_KEY_FILE)
-    grant = server.renew(folder.authority(), key, config.name, get_hosts, is_detected=not config.advertise)
+    grant = server.renew(
+        folder.authority(), key, config.name, get_hosts, is_detected=not config.advertise, latest_revoked=config.grant.latest_revoked
+    )
     renewed = config.model_copy(update={"hosts": grant.hosts or hosts, "grant": grant, "own_host": own_host})
     has_new_revocations = grant.revoked != config.grant.revoked  # the removal of a machine replaces the gossip key
     _save(folder, renewed, overwrite_gossip_keys=is_starting or has_new_revocations)

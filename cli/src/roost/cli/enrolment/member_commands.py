@@ -102,7 +102,7 @@ def remove_node(
 
     async def main() -> None:
         state = _cluster_folder(folder)
-        from roost.cli.enrolment.first_machine import remove_machine
+        from roost.cli.enrolment.removal import remove_machine
 
         token_ids = remove_machine(state, name)
         print(f"Removed {name}, and revoked its certificates.")

@@ -4,6 +4,7 @@
 2. JOIN_PATH exchanges a join token and a certificate signing request (CSR) for certificates, over TLS verified with that CA.
 3. RENEW_PATH returns new certificates to a joined machine that signs the request with its key, even if its certificate has expired.
 4. REVOCATIONS_PATH returns a digest of the list of revoked certificates. Machines poll it, and get a changed list by renewing.
+   A renewal also hands back the latest entries with the CA's signature, because a first machine that was restored lacks them.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ RENEW_PATH: Final = "/v1/renew"
 REVOCATIONS_PATH: Final = "/v1/revocations"
 MAX_BODY_BYTES: Final = 64 * 1024  # of a request
 MAX_RESPONSE_BYTES: Final = 16 << 20  # the revocations of 100,000 machines
+MAX_SIGNED_REVOCATIONS: Final = 500  # they must fit into a request
 TRUST_DOMAIN: Final = "roost"  # the services' default --trust-domain
 
 TokenId = Annotated[str, Field(pattern=f"^{ID_PATTERN}$")]
@@ -70,6 +72,13 @@ class EnrolRequest(JsonRecord):
     is_detected: bool = False
 
 
+class SignedRevocations(JsonRecord):
+    """The latest entries of the list of revoked certificates, and the CA's hexadecimal signature of their `revocations_statement`."""
+
+    revoked: dict[str, int]
+    signature: str
+
+
 class RenewRequest(JsonRecord):
     """A machine's request to renew its certificates, authenticated by a hexadecimal ECDSA `signature` made with the machine's key.
 
@@ -81,6 +90,7 @@ class RenewRequest(JsonRecord):
     signature: str
     server: HostText = ""
     is_detected: bool = False
+    latest_revoked: SignedRevocations | None = None  # from its last grant
 
 
 class SidecarGrant(JsonRecord):
@@ -104,6 +114,7 @@ class EnrolmentGrant(JsonRecord):
     sidecar: SidecarGrant | None = None
     hosts: HostList = ()  # in the certificate; empty from an older cluster, which grants those requested
     revoked: dict[str, int] = Field(default_factory=dict)  # as in `roost.service.auth.revocations`
+    latest_revoked: SignedRevocations | None = None
 
 
 class RevocationsResponse(JsonRecord):
@@ -122,6 +133,11 @@ class RejectionResponse(JsonRecord):
 def digest_of(revoked: Mapping[str, int]) -> str:
     """Return the digest of a list of revoked certificates."""
     return hashlib.sha256(json.dumps(revoked, sort_keys=True).encode()).hexdigest()
+
+
+def revocations_statement(revoked: Mapping[str, int]) -> bytes:
+    """Build the bytes that the CA signs for some of its revocations."""
+    return json.dumps(["roost revocations", revoked], sort_keys=True).encode()
 
 
 def renewal_statement(pin: str, name: str, hosts: Sequence[str]) -> bytes:

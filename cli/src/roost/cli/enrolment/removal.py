@@ -1,0 +1,41 @@
+"""Remove joined machines, and keep them removed when the first machine's state folder is restored from a backup."""
+
+from __future__ import annotations
+
+import base64
+import secrets
+import time
+
+from roost.cli.certificates import SECRET_MODE, CertificateSubject, read_revocations, replace_file, revoke
+from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, StateFolder
+from roost.service.auth.revocations import revocations_file
+from roost.service.auth.roles import Role
+
+
+def remove_machine(folder: StateFolder, name: str) -> list[str]:
+    """Remove a joined machine, revoke its credentials, and return the IDs of the join tokens that this revokes. Raises InvalidField.
+
+    This machine's services follow the changed files. The other machines fetch them: see `joined_machine.follow_revocations`.
+    """
+    with folder.registry() as registry:
+        token_ids = registry.remove(name, time.time())
+        folder.audit("node_removed", node=name, revoked_token_ids=token_ids)
+        revoke(folder.path, [CertificateSubject(role, name) for role in (Role.WORKER, Role.SIDECAR)])
+        if (folder.path / GOSSIP_KEYS_FILE).exists():  # all members share the key
+            write_new_gossip_key(folder)
+    return token_ids
+
+
+def remove_revoked_machines(folder: StateFolder) -> None:
+    """Remove again the machines that an older copy of the registry has brought back. Raises InvalidField or OSError."""
+    cutoffs = read_revocations(revocations_file(folder.path / AUTHORITY_FILE))
+    with folder.registry() as registry:
+        nodes = registry.nodes
+    for name, node in nodes.items():
+        if cutoffs.get(CertificateSubject(Role.WORKER, name).identity, 0) > node.cutoff:
+            remove_machine(folder, name)
+
+
+def write_new_gossip_key(folder: StateFolder) -> None:
+    """Replace the key that all sidecars share."""
+    replace_file(folder.path / GOSSIP_KEYS_FILE, f"{base64.b64encode(secrets.token_bytes(32)).decode()}\n", SECRET_MODE)
