@@ -23,6 +23,7 @@ from unique_ports import free_port
 from roost.cli.exits import ExitCode
 from roost.client import ClusterUnreachable, RoostClient
 from roost.cluster.errors import DatabaseUnavailable, EditConflict, InvalidField, NotServedHere, RoostError, UnknownEntry
+from roost.coordinator.offline import OfflineAdmin
 
 pytestmark = pytest.mark.slow
 
@@ -224,6 +225,19 @@ def test_a_restore_keeps_the_revocations_that_anyone_knows(tmp_path, witness):
             eventually(lambda: names() == ["kept"])
         if "gateway" in witness:
             assert statuses(gateway) == [200, 401]
+
+
+def test_a_restore_that_knows_no_revocations_names_the_keys_that_it_brings_back(tmp_path):
+    with managed_cluster(tmp_path) as cluster:
+        cluster.admin("put", "key", "leaver", {})
+        cluster.admin("back_up", tmp_path / "b")
+        cluster.admin("restore", tmp_path / "b", (warnings := []).append)
+        assert warnings == []
+    asyncio.run(OfflineAdmin(str(tmp_path / "other.db"), None).restore(tmp_path / "b", warnings.append, print))
+    shutil.rmtree(tmp_path / "state")
+    with managed_cluster(tmp_path) as cluster:
+        cluster.admin("restore", tmp_path / "b", warnings.append)
+    assert ["leaver" in each for each in warnings] == [True, True]
 
 
 def test_a_key_that_only_an_older_restore_dropped_comes_back(tmp_path):

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 from engine_subjects import needs_xllamacpp
 from foreground import eventually
-from managed_cluster import managed_cluster
+from managed_cluster import SIMULATED, managed_cluster
 from tiny_gguf import write_tiny_gguf
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
@@ -96,3 +96,28 @@ def test_the_settings_before_a_failed_change_outlast_a_restart(tmp_path):
         cluster.await_subscribers(1)
         assert cluster.admin("get", "model", "mine").settings == working
         cluster.roost("load", "mine")
+
+
+def test_untried_changes_keep_the_settings_that_they_replace(tmp_path):
+    def former():
+        return [each["settings"] for each in cluster.roost_json("models", "show", "mine")["details"].get("former_settings", ())]
+
+    (tmp_path / "files").mkdir()
+    write_tiny_gguf(tmp_path / "files/mine.gguf")
+    working = "{% for m in messages %}" + "tuned " * 100 + "{{ m.content }}{% endfor %}"
+    with managed_cluster(tmp_path) as cluster:
+        cluster.start_worker("w1", f"--models={tmp_path / 'files'}")
+        cluster.await_subscribers(1)
+        for template in (working, '"{{ broken"', ""):
+            cluster.roost("models", "set", "mine", f"options.chat_template={template}")
+    with managed_cluster(tmp_path) as cluster:
+        cluster.start_worker("w1", f"--models={tmp_path / 'files'}")
+        cluster.await_subscribers(1)
+        assert former() == [{"options.chat_template": each} for each in ("{{ broken", working, None)]
+        assert working in cluster.roost("models", "show", "mine")
+
+        cluster.admin("put", "model", "added", SIMULATED)
+        cluster.roost("models", "set", "added", "min_copies=0")
+        cluster.roost("models", "remove", "added", "--cluster")
+        cluster.admin("put", "model", "added", SIMULATED)
+        assert "former_settings" not in cluster.admin("get", "model", "added").details

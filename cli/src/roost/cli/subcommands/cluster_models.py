@@ -23,7 +23,7 @@ from roost.cli.storage.model_files import HOW_TO_FREE
 from roost.cli.storage.served_file import moved_to_database
 from roost.cli.storage.upload_files import files_to_upload
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
-from roost.cli.subcommands.model_changes import describe, follow, has_failed
+from roost.cli.subcommands.model_changes import describe, follow, former_lines, has_failed
 from roost.client.admin import AdminClient
 from roost.client.removal import find_entry, remove_model
 from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, PENDING, WORKER, ConfigEntry
@@ -93,7 +93,7 @@ def set_(
     models.toml is changed by editing that file.
 
     If the model must restart, its replicas do so one at a time. If one fails to load, the change is undone, and the command
-    exits with 1.
+    exits with 1. A model that is not loaded takes the change untried, and `roost models show` has its former settings.
     """
 
     async def main() -> ExitCode:
@@ -156,7 +156,7 @@ def show(
             verdicts = _verdicts(entry, is_one_machine=is_one_machine)
             settings = "\n".join([f"# origin: {origin}{changed}", *file, text, *verdicts]).strip()
             memory = [*fit_lines(fits, is_one_machine=is_one_machine), *totals_note(fits)]
-            print(printable("\n".join([settings, *command_lines(description), *memory])))
+            print(printable("\n".join([settings, *command_lines(description), *memory, *former_lines(entry)])))
             show_warnings(argument_warnings(entry.name, entry.settings))
         else:
             rows = table("NAME", "ORIGIN", "SOURCE", "SIZE", *(("PROBLEM",) if is_one_machine else ("CAN SERVE", "CANNOT")))

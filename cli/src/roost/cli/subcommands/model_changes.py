@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from collections.abc import Iterator
 from typing import Final
 
 from roost.cli.runner import print_stderr
+from roost.cli.subcommands.cluster_entries import time_text
 from roost.client.admin import AdminClient
-from roost.cluster.config_entries import DRAINING, FAILED, UNDONE, WAITING, ConfigEntry
+from roost.cluster.config_entries import DRAINING, FAILED, FORMER, UNDONE, WAITING, ConfigEntry
 
 POLL_S: Final = 0.2
 MAX_DRAIN_WAIT_S: Final = 10.0  # a response may take minutes, and the change goes on without the command
@@ -36,6 +38,14 @@ async def follow(admin: AdminClient, entry: ConfigEntry, *, is_one_machine: bool
     if entry.revision != revision and not has_failed(entry):  # a failed change is undone
         print_stderr(f"roost: {entry.name} was changed again meanwhile; this is the state of that change")
     return entry
+
+
+def former_lines(entry: ConfigEntry) -> Iterator[str]:
+    """Yield a paragraph for each of a model's latest changes, with the values that it has replaced."""
+    for change in entry.details.get(FORMER, ()):
+        yield from ("", f"Before the change at {time_text(change['at'])} UTC:")
+        for key, value in change["settings"].items():
+            yield f"  {key} was {'unset' if value is None else json.dumps(value, ensure_ascii=False)}"
 
 
 def describe(entry: ConfigEntry, *, is_one_machine: bool) -> Iterator[str]:

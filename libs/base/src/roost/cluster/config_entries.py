@@ -14,6 +14,7 @@ API, FILE, BUILT_IN, WORKER, FOUND = "api", "file", "built-in", "worker", "found
 WAITING, DOWNLOADING, DRAINING, LOADING, FAILED = "waiting", "downloading", "draining", "loading", "failed"  # the stages of a change
 PENDING: Final = "is_pending"  # among the details of a model whose pull has not finished
 UNDONE: Final = "is_undone"  # among the details of a model whose failed change the coordinator has undone
+FORMER: Final = "former_settings"  # among the details of a model that is asked for by name: what its latest changes have replaced
 SHARED_WITH: Final = "shared_with"  # among the details of settings over a found model: the other names that its file had then
 SERVED_FILE: Final = "served-models.toml"  # the catalogue that `roost serve` writes into its state folder
 DEFINED_IN: Final = "defined_in"  # among the details of an entry in a coordinator's file: its path

@@ -13,7 +13,7 @@ from pathlib import Path
 from roost.cluster.config_entries import MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.coordinator.admin.last_database import WrongDatabase, read_last
-from roost.coordinator.admin.stored import kept_revocations
+from roost.coordinator.admin.stored import kept_revocations, unchecked_keys
 from roost.coordinator.admin.uploads import Uploads
 from roost.coordinator.database import backup, entries
 from roost.coordinator.database.connection import Database
@@ -81,7 +81,11 @@ class OfflineAdmin:
                     await self._uploads.receive(files, read_pieces(*(folder / each.name for each in files)))
             restored = await database.rewrite(partial(backup.restore, file=file, in_place_of=[read_last(self._folder)]))
             self._uploads.release(None, models := await _models(database))
-        for warning in (*kept_revocations(restored.revoked_keys), *self._uploads.warnings(models)):
+        for warning in (
+            *kept_revocations(restored.revoked_keys),
+            *unchecked_keys(restored.unchecked_keys),
+            *self._uploads.warnings(models),
+        ):
             on_warning(warning)
         return restored.entries
 

@@ -20,6 +20,7 @@ from roost.cluster.models.overrides import pruned, split
 from roost.cluster.models.sources import is_fetched
 from roost.coordinator.admin.change_trials import ChangeTrial, ChangeTrials
 from roost.coordinator.admin.config import ClusterConfig
+from roost.coordinator.admin.former_settings import FormerSettings
 from roost.coordinator.admin.pulls import marked
 from roost.coordinator.admin.served_edits import check_keeps_a_worker, is_served, refusal_by_all
 from roost.coordinator.admin.stored import EntryId, Stored
@@ -38,6 +39,7 @@ INSPECTORS: Final = 2  # workers that are asked in turn
 _NUMBERS: Final = ("size_bytes", "context_tokens", "converted_bytes")  # among a model's details
 _TEXTS: Final = ("file_id", "architecture", "dtype", "unconvertible", *PIN_DETAILS)
 TRIALS_FILE: Final = "changes-on-trial.json"
+FORMER_FILE: Final = "former-settings.json"
 TRIAL_POLL_S: Final = 0.1
 MAX_TEXT: Final = 300
 MAX_SHARING: Final = 100  # names that an entry remembers
@@ -60,6 +62,7 @@ class ConfigEditor:
         self._config = config
         self._uploads = uploads
         self._trials = ChangeTrials(config.subscribers, folder and folder / TRIALS_FILE)
+        self.former = FormerSettings(folder and folder / FORMER_FILE)
         self._undone: dict[str, tuple[ModelChange, ...]] = {}  # why each model's last change has failed
         self._writing = asyncio.Lock()  # a write and its trial go together
 
@@ -117,6 +120,10 @@ class ConfigEditor:
             is_removal = written is None and (previous is None or not overrides_model(previous))
             if not (is_removal or may_fail):
                 await self._trials.begin(ChangeTrial(model, which[1], 0 if written is None else written.revision, previous))
+            if is_removal:
+                await self.former.forget(which[1])
+            elif previous is not None or (written is not None and overrides_model(written)):
+                await self.former.record(which[1], previous.settings if previous else {}, written.settings if written else {})
             return written
 
     async def put(self, entry: ConfigEntry, *, force: bool = False, is_pending: bool | None = None) -> Written:

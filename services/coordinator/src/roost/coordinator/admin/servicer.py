@@ -14,7 +14,7 @@ from typing import IO, Any, Final
 
 from grpc import aio
 
-from roost.cluster.config_entries import API, FILE, KEY, MODEL, ConfigEntry, check_kind
+from roost.cluster.config_entries import API, FILE, FORMER, KEY, MODEL, ConfigEntry, check_kind
 from roost.cluster.errors import DatabaseUnavailable, InvalidField, UnknownEntry
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_pin import COMMIT, FILE_SHA256
@@ -23,7 +23,7 @@ from roost.cluster.names import check_model_name, check_request_id, nearest_name
 from roost.cluster.redaction import without_secrets
 from roost.coordinator.admin.config import POLL_S, ClusterConfig
 from roost.coordinator.admin.editor import INSPECT_S, INSPECTORS, ConfigEditor
-from roost.coordinator.admin.stored import kept_revocations
+from roost.coordinator.admin.stored import kept_revocations, unchecked_keys
 from roost.coordinator.admin.subscribers import GATEWAY, WORKER
 from roost.coordinator.admin.uploads import Uploads
 from roost.service.auth.callers import caller
@@ -109,6 +109,8 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         record = self._weights.records.get(model.name)
         if record is not None and record.commit and COMMIT not in model.details:
             model = replace(model, details_json=json.dumps(model.details | {COMMIT: record.commit, FILE_SHA256: record.sha256}))
+        if is_named and not _is_monitor() and (former := self._editor.former.of(model.name)):  # they may have secrets
+            model = replace(model, details_json=json.dumps(model.details | {FORMER: [each._asdict() for each in former]}))
         return self._editor.with_last_failure(model)
 
     async def PutEntry(self, request: wire.PutEntryRequest, context: Context) -> wire.PutEntryResponse:
@@ -275,7 +277,8 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
                 await asyncio.to_thread(file.write, piece)
             restored = await self._config.restore(file)
         warnings, removed = await self._settle()
-        warnings = [*kept_revocations([*restored.revoked_keys, *removed]), *warnings]
+        unchecked = unchecked_keys([name for name in restored.unchecked_keys if name not in removed])
+        warnings = [*kept_revocations([*restored.revoked_keys, *removed]), *unchecked, *warnings]
         return wire.RestoreResponse(entries=restored.entries - len(removed), warnings=warnings)
 
     async def AcceptDatabase(self, request: wire.AcceptDatabaseRequest, context: Context) -> wire.AcceptDatabaseResponse:
@@ -302,9 +305,13 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
             raise DatabaseUnavailable(f"the coordinator cannot keep the backup in a temporary file: {error}; see --state-dir") from error
 
 
+def _is_monitor() -> bool:
+    return (identity := caller.get()) is not None and identity.role is Role.MONITOR
+
+
 def _shown(entry: ConfigEntry) -> wire.ConfigEntry:
     """Encode an entry for a listing, without a key's hash. A monitor does not get the secrets in a source's URL either."""
-    if (identity := caller.get()) is not None and identity.role is Role.MONITOR:
+    if _is_monitor():
         entry = replace(entry, settings_json=without_secrets(entry.settings_json))
     if entry.kind == KEY:
         entry = replace(

@@ -50,3 +50,9 @@ def check_readable(entry: ConfigEntry) -> None:
 def kept_revocations(names: Sequence[str]) -> list[str]:
     """Return the sentence for the keys that a restored database had, but that stay revoked; none without such keys."""
     return [f"These keys were revoked later, and stay revoked: {', '.join(truncate_names(sorted(names)))}."] if names else []
+
+
+def unchecked_keys(names: Sequence[str]) -> list[str]:
+    """Return the warning for the keys of a backup whose later history the replaced database did not know; none without such keys."""
+    problem = "The replaced database was not the backup's, so it could not tell which keys were revoked after the backup"
+    return [f"{problem}. Check these with `roost api-keys list`: {', '.join(truncate_names(sorted(names)))}."] if names else []

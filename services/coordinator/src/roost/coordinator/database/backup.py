@@ -15,7 +15,7 @@ from typing import IO, Any, Final, NamedTuple
 from sqlalchemy import Connection, Table, func, select
 from sqlalchemy.exc import DataError, IntegrityError
 
-from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.config_entries import KEY, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.lineage import Lineage
 from roost.coordinator.admin.stored import Stored, check_readable
@@ -36,10 +36,11 @@ _NOT_WHOLE: Final = (OSError, EOFError, zlib.error, ValueError, LookupError, Typ
 
 
 class Restored(NamedTuple):
-    """The number of entries after a restore, and the names of the backup's keys that were left out."""
+    """The number of entries after a restore, the backup's keys that were left out, and those that may have been revoked elsewhere."""
 
     entries: int
     revoked_keys: list[str]
+    unchecked_keys: list[str]
 
 
 def back_up(connection: Connection, file: IO[bytes]) -> None:
@@ -92,7 +93,9 @@ def restore(connection: Connection, file: IO[bytes], in_place_of: Sequence[Linea
             "backup", f"is not a whole backup of `roost database backup`, so nothing was changed ({error!s:.100})"
         ) from error
     names = revoke_again(connection, revoked, source.identity, earlier)
-    return Restored(connection.execute(select(func.count()).select_from(ENTRIES)).scalar_one(), names)
+    is_known = any(source.identity in (each.lineage.identity, *each.lineage.replaces) for each in earlier)
+    unchecked = [] if is_known else list(connection.scalars(select(ENTRIES.c.name).where(ENTRIES.c.kind == KEY)))
+    return Restored(connection.execute(select(func.count()).select_from(ENTRIES)).scalar_one(), names, unchecked)
 
 
 def _parts(file: IO[bytes]) -> Iterator[Any]:
