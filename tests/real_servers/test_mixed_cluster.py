@@ -55,6 +55,7 @@ def check_response(roost, files, model):
 
 @pytest.mark.parametrize("chooses_host", [False, True])
 def test_llama_cpp_opens_no_port_and_whisper_cpp_has_no_route_that_another_process_can_find(files, tmp_path, chooses_host):
+    chooses_host |= not can_isolate()
     catalogue = f'[models.chat]\npreset = "llama.cpp"\nsource = "path:{files / "smollm2.gguf"}"\n'
     catalogue += f'[models.whisper]\npreset = "whisper.cpp"\nsource = "path:{files / "whisper.bin"}"\n'
     catalogue += 'options.host = "127.0.0.1"\n' if chooses_host else ""
@@ -63,7 +64,7 @@ def test_llama_cpp_opens_no_port_and_whisper_cpp_has_no_route_that_another_proce
             check_response(roost, files, model)
         links = [link for each in descendants(roost.worker_pid) for link in each.net_connections("tcp")]
         ports = [link.laddr.port for link in links if link.status == "LISTEN"]
-        assert len(ports) == (chooses_host or not can_isolate())
+        assert len(ports) == chooses_host
         for port in ports:
             with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False) as direct:
                 responses = [direct.get("/health"), direct.post("/load"), direct.post("/v1/audio/transcriptions")]

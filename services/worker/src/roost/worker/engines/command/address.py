@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
+from roost.service.process.deployment import is_in_image
 from roost.worker.engines.command import private_network
 from roost.worker.engines.command.command_line import CommandLine, is_relayed, root_url_of
 from roost.worker.engines.command.ports import reserve_port
@@ -36,7 +37,8 @@ class ServerAddress:
         """Return the words that precede the server's command."""
         if not is_relayed(spec):
             return ()
-        return sys.executable, "-I", "-S", str(Path(private_network.__file__).absolute()), self.socket_path, str(self.port)
+        place = private_network.IN_IMAGE if is_in_image() else private_network.ON_HOST
+        return sys.executable, "-I", "-S", str(Path(private_network.__file__).absolute()), self.socket_path, str(self.port), place
 
     def server(self, spec: ModelSpec, served_name: str) -> Server:
         """Return the server as its clients need it."""

@@ -1,7 +1,7 @@
-"""Put a server that has neither a socket nor a key behind a Unix socket: `private_network.py SOCKET PORT PROGRAM ARGUMENT...`.
+"""Put a server that has neither a socket nor a key behind a Unix socket: `private_network.py SOCKET PORT PLACE PROGRAM ARGUMENT...`.
 
-The server gets a network namespace of its own, so that only this process reaches its loopback port. Where the system allows no such
-namespace, as on macOS and in most containers, the port stays on the machine's loopback.
+The server gets a network namespace of its own, so that only this process reaches its loopback port. Where the system allows none, it
+starts only if PLACE is IN_IMAGE, since a container's loopback is already out of other accounts' reach.
 
 It runs as a script, with the standard library alone.
 """
@@ -21,6 +21,11 @@ _SET_FLAGS = 0x8914  # SIOCSIFFLAGS of linux/sockios.h
 _IS_UP = 1
 BLOCK_BYTES = 65_536
 PARENT_POLL_S = 1.0
+IN_IMAGE, ON_HOST = "image", "host"
+_NOT_PRIVATE = (
+    "error: this system allows no private network, so every account of this machine could call the server and replace its model. "
+    'To accept that, set options.host = "127.0.0.1"'
+)
 
 
 def isolate() -> None:
@@ -70,10 +75,12 @@ def relay(caller: socket.socket, port: int) -> None:
 
 def main() -> None:
     """Become the server, and leave a child to relay its connections for as long as it runs."""
-    path, port, *command = sys.argv[1:]
+    path, port, place, *command = sys.argv[1:]
     listener, server_pid = socket.create_server(path, family=socket.AF_UNIX), os.getpid()
     if can_isolate():
         isolate()
+    elif place != IN_IMAGE:
+        sys.exit(_NOT_PRIVATE)
     if os.fork():
         os.execvp(command[0], command)  # noqa: S606
     listener.settimeout(PARENT_POLL_S)
