@@ -15,6 +15,7 @@ from roost.service.auth.tokens import line_for, new_token
 COMPLETION = '{"model": "tiny", "prompt": "x"}'
 CHROME = "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0 Safari/537.36"
 POWERSHELL = "Mozilla/5.0 (Windows NT 10.0; Microsoft Windows 10.0.22631; en-US) PowerShell/7.4.0"
+APPLE = {"user-agent": "Chat/1 CFNetwork/1498 Darwin/24.0.0", "accept-language": "en-GB"}
 REBOUND = "evil.example:8080"
 
 
@@ -118,6 +119,7 @@ async def test_requests_from_pages_of_other_origins_are_rejected_before_they_run
         ("GET", {"host": REBOUND, "sec-fetch-site": "same-origin"}),
         ("GET", {"host": REBOUND, "user-agent": CHROME}),
         ("GET", {"host": REBOUND, "referer": f"http://{REBOUND}/page"}),
+        ("GET", {"host": REBOUND, "user-agent": "curl/8", "accept-language": ""}),
     ]
     async with gateway_for(cluster.scheduler.address, origins="https://chat.example.org") as running:
         for method, headers in requests:
@@ -137,6 +139,8 @@ async def test_allowed_pages_proxies_and_sdks_are_served(cluster):
         ("POST", {"host": "llm.example.org", "x-forwarded-for": "192.0.2.7"}),
         ("GET", {"host": "gateway:8080", "sec-fetch-mode": "cors", "referer": "https://app.example"}),
         ("GET", {"host": "gateway:8080", "user-agent": POWERSHELL}),
+        ("GET", {"host": "llm.example.org", "user-agent": "node", "accept-language": "*", "sec-fetch-mode": "cors"}),
+        ("GET", {"host": "studio.local:8080", **APPLE}),
         ("GET", {"host": "chat.example.org", "sec-fetch-site": "same-origin", "user-agent": CHROME}),
         ("GET", {"host": "gateway:8080", "sec-fetch-site": "same-origin", "referer": "https://chat.example.org/a", "user-agent": CHROME}),
         ("GET", {"host": "llm.example.org", "sec-fetch-site": "none", "user-agent": CHROME}),
@@ -147,6 +151,13 @@ async def test_allowed_pages_proxies_and_sdks_are_served(cluster):
             response = await send(running, method, headers)
             assert response.status_code == 200, headers
             assert response.headers.get("access-control-allow-origin") == headers.get("origin")
+
+
+@NEEDS_OPENSSL
+async def test_with_a_credential_an_app_may_look_like_a_page(cluster, tmp_path, mutual_tls):
+    await cluster.add_worker("a")
+    async with gateway_for(cluster.scheduler.address, **mutual_tls) as running, https_client(running, tmp_path, "client") as http:
+        assert (await http.get("/v1/models", headers={"host": "llm.example.org", **APPLE})).is_success
 
 
 async def test_a_star_allows_every_origin(cluster):

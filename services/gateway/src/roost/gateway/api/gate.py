@@ -42,7 +42,7 @@ class HttpGate:
             return
         response = _ResponseProgress(send)
         try:
-            self._origins.check(scope)
+            self._origins.check(scope, needs_credential=self._authenticator.needs_credential)
             if scope["path"] in OPEN_PATHS:
                 await self._application(scope, receive, send)
                 return

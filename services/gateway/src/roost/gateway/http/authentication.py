@@ -24,7 +24,7 @@ class HttpAuthenticator:
         """Load the bearer tokens file, if one is configured. Raises CannotStart if it cannot be read."""
         self._access = access
         self._tokens = access.known_tokens()
-        self._authenticates = access.authenticates
+        self.needs_credential = access.authenticates
 
     def identify(self, scope: Scope) -> tuple[Caller | None, str]:
         """Authenticate an HTTP request, and return (caller, Authorization header). Raises NotIdentified or NotAllowed.
@@ -37,7 +37,7 @@ class HttpAuthenticator:
             # OpenAI's SDKs always send an API key, so a certificate holder may send a placeholder. A revoked token is no placeholder.
             if PREFIX in authorization and self._access.is_checked(authorization) and parse_bearer_token(authorization).startswith(PREFIX):
                 raise NotIdentified
-        if not self._authenticates:
+        if not self.needs_credential:
             return None, ""
         names: tuple[bytes, ...] | None = scope.get(CERTIFICATE_NAMES)
         if names is None:

@@ -12,6 +12,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from roost.cluster.errors import NotAllowed
 from roost.gateway.http.request_ids import header
+from roost.service.auth.host_header import is_public_name
 
 # Pages on localhost, and desktop apps. A remote site cannot have such an origin.
 _LOCAL_ORIGIN: Final = re.compile(
@@ -43,12 +44,14 @@ class AllowedOrigins:
         origin = _normalized(origin)
         return self.allows_any or origin in self._listed or _LOCAL_ORIGIN.fullmatch(origin) is not None
 
-    def check(self, scope: Scope) -> None:
+    def check(self, scope: Scope, *, needs_credential: bool) -> None:
         """Raise NotAllowed if the request comes from a web page whose origin is not allowed.
 
         CORS is not enough: it stops the page from reading the response, but the request would still run.
         """
         origin = header(scope, b"origin") or _implied_origin(scope)
+        if origin is None and not needs_credential and _may_be_rebound(scope):
+            origin = f"{scope['scheme']}://{header(scope, b'host')}"
         if origin is not None and not self.allows(origin):
             raise NotAllowed(f"a web page of origin {origin[:_MAX_QUOTED]}", "call this gateway: add the origin to --origins")
 
@@ -108,6 +111,19 @@ def _implied_origin(scope: Scope) -> str | None:
     if "Gecko" in header(scope, b"user-agent"):  # every browser engine says so; PowerShell, which also says "Mozilla", does not
         return referer or f"{scope['scheme']}://{host}"
     return referer if referer.partition("://")[2] == host else None
+
+
+def _may_be_rebound(scope: Scope) -> bool:
+    """Return whether a request may come from a page that has hidden its Referer and changed its User-Agent.
+
+    A page cannot remove Accept-Language, or add Sec-Fetch-Mode. Apple's HTTP library looks the same, so this is only a suspicion.
+    """
+    if scope["method"] not in ("GET", "HEAD"):
+        return False
+    names = {name for name, _ in scope["headers"]}
+    return (
+        b"accept-language" in names and names.isdisjoint((b"sec-fetch-mode", b"sec-fetch-site")) and is_public_name(header(scope, b"host"))
+    )
 
 
 def _is_address(host: str) -> bool:
