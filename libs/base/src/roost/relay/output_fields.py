@@ -54,6 +54,7 @@ _READ_AS: Final[Mapping[str, Mapping[FieldDialect, str]]] = {
     "include_stop_str_in_output": {_VLLM: "include_stop_str_in_output", _SGLANG: "no_stop_trim"},
     "instruction": {_VLLM: "instruction", _SGLANG: "instruct"},
 }
+_NUMBERS: Final = _READ_AS.keys() - {"include_stop_str_in_output", "instruction"}
 _ALSO_READ: Final[Mapping[FieldDialect, tuple[str, ...]]] = {
     _LLAMA: ("max_completion_tokens", "n_predict", "n_cmpl", "reasoning_budget_tokens"),
     _VLLM: ("max_completion_tokens",),
@@ -255,6 +256,8 @@ def _renamed(engine: FieldDialect, name: str, given: Given) -> dict[str, object]
     value = given(name)
     if value in (None, -1):  # llama.cpp's "no limit"
         return {}
+    if names_of(name)[0] in _NUMBERS and type(value) not in (int, float):  # the engine's error would have its own name
+        raise InvalidField(name, "must be a number")
     if given(read_as) not in (None, value):
         raise InvalidField(name, f"is another name for {read_as}, which has another value; send only one of them")
     return {read_as: value}

@@ -59,7 +59,8 @@ def _nearest(letters: str) -> str:
     if letters in _BY_LETTERS:
         return ""
     for known, name in _BY_LETTERS.items():
-        if len(known) >= MIN_MISSPELT_LETTERS and _is_one_edit(letters, known):
+        is_other_number = len(known) > 1 and letters.removesuffix("s") == known.removesuffix("s")  # as in stops and tool
+        if is_other_number or (len(known) >= MIN_MISSPELT_LETTERS and _is_one_edit(letters, known)):
             return name
     return ""
 

@@ -19,7 +19,6 @@ from roost.service.process.cgroups import read_text
 VARIABLE: Final = "ROOST_PUBLISHED_ON"  # where Docker publishes the APIs; whoever sets it must publish the console on loopback
 _DESKTOP_ROUTER: Final = "gateway.docker.internal"  # some versions of Docker Desktop relay from here
 _DESKTOP_KERNELS: Final = ("linuxkit", "WSL2")  # elsewhere, another machine's DNS server would answer for that name
-_HOST_IN_DNS: Final = "host.docker.internal."  # the last dot skips /etc/hosts, whose entry does not lead to loopback
 _ANYWHERE: Final = "00000000"
 
 
@@ -45,17 +44,6 @@ def find_host_addresses(environment: Mapping[str, str], root: Path = Path("/")) 
         with suppress(OSError):
             addresses |= {socket.gethostbyname(_DESKTOP_ROUTER)}
     return addresses
-
-
-def containers_can_pose_as_host(root: Path = Path("/")) -> bool:
-    """Return whether containers reach the ports on the host's loopback, as with Docker Desktop and others that use a VM. Blocks."""
-    if "linuxkit" in read_text(root / "proc/sys/kernel/osrelease"):
-        return True
-    try:
-        socket.gethostbyname(_HOST_IN_DNS)
-    except OSError:
-        return False
-    return True
 
 
 def read_routes(root: Path) -> list[KernelRoute]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import aclosing
+from collections.abc import Callable, Iterator
+from contextlib import aclosing, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -23,6 +23,7 @@ from roost.relay.routes import CHAT, COUNT_TOKENS, MESSAGES, Route
 
 MISSING_ROUTE_S: Final = 60.0  # how long requests are translated without trying the server's own route
 MAX_MISSING_ROUTES: Final = 4096
+_OWN_NAMES: Final = {"thinking_budget_tokens": "thinking.budget_tokens", "stop": "stop_sequences"}
 
 
 def anthropic_handlers(backend: Backend, clock: Callable[[], float] = time.monotonic) -> dict[tuple[str, str], Handler]:
@@ -54,10 +55,11 @@ class _MessagesRoutes:
                     raise
             else:
                 return
-        async with aclosing(self._message(call) if route is MESSAGES else self._count(call)) as reply:
-            async for item in reply:
-                if not (has_started and type(item) is StreamStart):
-                    yield item
+        with _with_own_names():
+            async with aclosing(self._message(call) if route is MESSAGES else self._count(call)) as reply:
+                async for item in reply:
+                    if not (has_started and type(item) is StreamStart):
+                        yield item
 
     async def _may_forward(self, call: HttpCall, route: Route) -> bool:
         try:
@@ -99,6 +101,15 @@ class _MessagesRoutes:
     async def _count(self, call: HttpCall) -> Reply:
         whole = await read_full_response(self._backend.send(call, CHAT, MessagesAsChat(call.body).counting_body()))
         yield FullResponse(200, [JSON, *routing_headers(whole.headers)], [token_count(whole)])
+
+
+@contextmanager
+def _with_own_names() -> Iterator[None]:
+    """Give a rejected field of the translated request the name that the client has sent."""
+    try:
+        yield
+    except InvalidField as error:
+        raise InvalidField(_OWN_NAMES.get(error.field, error.field), error.problem) from None
 
 
 def _key(call: HttpCall, route: Route) -> tuple[str, str]:
