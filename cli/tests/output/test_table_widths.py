@@ -12,10 +12,12 @@ from table_checks import WIDTHS, assert_whole, rendered
 import roost.cli
 from roost.cli.output import one_machine, tables
 from roost.cli.output.table import TextTable
+from roost.cli.subcommands import gossip
 from roost.cli.top.drawing import render_page, render_screen
 from roost.cli.top.rows import gpu_rows, model_rows, worker_rows
 from roost.cli.top.view_state import ViewState
-from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
+from roost.client.gossip import Membership, MemberSnapshot, MemberStatus, WorkerPresence
+from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, PlannedAction, PlannedStep, WorkerSnapshot
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 
@@ -73,6 +75,31 @@ def test_the_tables_of_a_clusters_state_are_whole():
         assert_whole(build(state.workers))
     for build in (tables.models_table, one_machine.machine_models_table):
         assert_whole(build(state.models))
+
+
+def test_the_tables_of_a_plan_and_of_gossip_are_whole():
+    states = [each.state for each in long_state().workers]
+    why = "it gets 12,345.6 requests a minute, and its 3 replicas have 4,096 slots each"
+    assert_whole(
+        tables.planned_table(
+            [PlannedStep("rebalance", each.node_id, NAMES[0], PlannedAction.LOAD, why, False, failure=why) for each in states]
+        )
+    )
+    members = [
+        MemberSnapshot(
+            each.node_id,
+            "[2001:db8:85a3::8a2e:370:7334]:7946",
+            MemberStatus.ALIVE,
+            1_799_440_000_123,
+            7,
+            each.address,
+            WorkerPresence.NONE,
+            1234.5,
+            True,
+        )
+        for each in states
+    ]
+    assert_whole(gossip._members_table(Membership("roost", tuple(members))))
 
 
 def test_the_tables_of_top_are_whole():

@@ -19,6 +19,7 @@ from grpc_health.v1.health import aio as health_aio
 from grpc_health.v1.health_pb2_grpc import add_HealthServicer_to_server
 from hang_timeout import HANG_TIMEOUT_S
 from sidecar_peer import StandInSidecar, served_sidecar
+from table_checks import assert_command_whole
 
 
 @pytest.fixture
@@ -90,3 +91,8 @@ async def test_a_target_that_is_not_a_sidecar_is_identified(roost: Roost, servic
     assert done.code != 0
     assert words in done.err
     assert "NOT_SERVED_HERE" in done.err
+
+
+async def test_the_table_of_key_changes_is_whole_in_a_narrow_terminal(sidecar) -> None:
+    key = base64.b64encode(bytes(32))
+    await asyncio.to_thread(assert_command_whole, "keys", "install", "-", "-c", sidecar.address, stdin=key)

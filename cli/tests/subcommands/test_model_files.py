@@ -11,6 +11,7 @@ import pytest
 from hang_timeout import HANG_TIMEOUT_S
 from server_worker import eventually, stand_in, worker_with
 from stub_hub import stub_hub
+from table_checks import assert_command_whole
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.coordinator.app import coordinator
@@ -44,6 +45,12 @@ def fetched(downloads, tmp_path):
     catalogue = parse_catalogue((tmp_path / "models.toml").read_text(), "")
     store = ModelStore(catalogue, tmp_path / "files")
     return store, catalogue, ("--models", str(tmp_path / "models.toml"), "--models-dir", str(tmp_path / "files"))
+
+
+def test_the_table_of_files_is_whole_in_a_narrow_terminal(fetched, tmp_path):
+    catalogue = tmp_path / "models.toml"
+    catalogue.write_text(catalogue.read_text().replace("[models.a", "[models.an-organisations-Model-235B-A22B-Instruct-2507-UD-Q4_K_XL-a"))
+    assert_command_whole("models", "files", *fetched[2])
 
 
 def left_in(folder):

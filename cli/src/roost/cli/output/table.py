@@ -107,7 +107,8 @@ class TextTable:
         for row in self.rows:
             for column, cell in zip(self.columns, row.cells, strict=True):
                 fits_beside = label_width + cell.cell_len <= available
-                gap = " " * (label_width - cell_len(column)) if fits_beside else "\n"
+                indent = " " * min(label_width, max(0, available - cell.cell_len))
+                gap = " " * (label_width - cell_len(column)) if fits_beside else f"\n{indent}"
                 yield Text.assemble((column, "bold"), gap, cell, style=row.style, overflow="fold")
             yield Text()
 
