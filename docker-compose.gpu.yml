@@ -64,7 +64,7 @@ services:
   worker: *off
   sidecar-2: *off
   sidecar-3: *off
-  pod-2: &no-pod # of the gossip cluster; podman-compose cannot `!reset` a service that the others lack
+  pod-2: &no-pod # of the gossip cluster; it needs an image, since the other clusters lack this service
     <<: *off
     image: ${ROOST_REGISTRY:-}${ROOST_REGISTRY:+/}roost-gossip:${ROOST_TAG:-0.7.0}
     pull_policy: never

@@ -17,8 +17,9 @@ x-check: &check {interval: 30s, start_period: 120s} # each check takes CPU from 
 x-client: &client {file: deploy/docker/choices/roles.yml, service: client}
 x-member: &member {file: deploy/docker/choices/roles.yml, service: member}
 x-private: &private {file: deploy/docker/choices/roles.yml, service: private}
+x-monitor: &monitor {file: deploy/docker/choices/roles.yml, service: monitor}
 x-roost: &roost {<<: *hardened, extends: *client, healthcheck: *check}
-x-third-party: &third-party {<<: *hardened, extends: *private, pull_policy: missing}
+x-third-party: &third-party {<<: *hardened, extends: *monitor, pull_policy: missing}
 x-proxy: &proxy {HTTP_PROXY, HTTPS_PROXY, ALL_PROXY, NO_PROXY, http_proxy, https_proxy, all_proxy, no_proxy}
 x-build: &build {<<: *proxy, COMPILED: "${ROOST_COMPILED:-false}", REVISION: "${ROOST_REVISION:-}"}
 x-folder: &folder {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /my-models, read_only: true, bind: {create_host_path: false}}
@@ -285,14 +286,16 @@ services:
       - --enable-feature=exemplar-storage # links gateway metrics to traces
       - --log.level=warn
       - --web.cors.origin=none
+      - --web.listen-address=prometheus-private:9090
       - --web.external-url=http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090} # for the links in alerts
     environment: {GRAFANA_URL: "http://127.0.0.1:${ROOST_GRAFANA_PORT:-3000}"} # likewise
+    networks: {cluster: {}, monitoring: {aliases: [prometheus-private]}}
     volumes:
       - ./deploy/prometheus:/etc/prometheus:ro
       - ./deploy/docker/workers/targets-${ROOST_WORKERS:-3}.yml:/etc/workers.yml:ro
       - scraping:/scraping:ro
       - prometheus:/prometheus
-    healthcheck: {<<: *check, test: [CMD, promtool, check, healthy, "--url=http://127.0.0.1:9090"]}
+    healthcheck: {<<: *check, test: [CMD, promtool, check, healthy, "--url=http://prometheus-private:9090"]}
     depends_on: {gateway-metrics: *done, open-clone: *done, prometheus-proxy: *started}
     stop_grace_period: 20s
 
@@ -331,18 +334,21 @@ services:
       - --config.file=/etc/alertmanager/alertmanager.yml
       - --storage.path=/alertmanager
       - --cluster.listen-address= # disables clustering
+      - --web.listen-address=alertmanager-private:9093
+    networks: {cluster: {}, monitoring: {aliases: [alertmanager-private]}} # it sends its notifications through `cluster`
     volumes:
       - ./deploy/alertmanager:/etc/alertmanager:ro
       - alertmanager:/alertmanager
-    healthcheck: {<<: *check, test: [CMD, amtool, "--alertmanager.url=http://127.0.0.1:9093", config, show]}
+    healthcheck: {<<: *check, test: [CMD, amtool, "--alertmanager.url=http://alertmanager-private:9093", config, show]}
     depends_on: {open-clone: *done, alertmanager-proxy: *started}
 
-  prometheus-proxy: &monitoring-proxy # publishes the port, and keeps web pages out
+  prometheus-proxy: &monitoring-proxy # publishes the port, keeps web pages out, and with keys asks for a password
     <<: *roost
     image: *gateway-image
     extends: *private
     entrypoint: [python, -m, roost.cli.compose.monitoring_proxy]
-    command: ["prometheus:9090"]
+    command: ["prometheus-private:9090"]
+    networks: [monitoring]
     ports: ["127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}:9090"]
     volumes: ["scraping:/scraping:ro"]
     healthcheck: {test: [CMD, "true"], interval: 15s}
@@ -357,7 +363,7 @@ services:
   alertmanager-proxy:
     <<: *monitoring-proxy
     profiles: [alert]
-    command: ["alertmanager:9093"]
+    command: ["alertmanager-private:9093"]
     ports: ["127.0.0.1:${ROOST_ALERTMANAGER_PORT:-9093}:9093"]
 
   load: # conversations and model swaps, for the dashboards: docker compose run --rm load
@@ -381,9 +387,11 @@ services:
     restart: "no"
 
 networks:
-  default: {} # podman-compose does not add it
   cluster: # its containers trust each other. Docker resolves a name on the first network in lexical order, which must be this one.
     name: 0-${COMPOSE_PROJECT_NAME}-cluster
+  monitoring: # Without an address of its own on this bridge, the host reaches the monitors only through their proxies.
+    internal: true
+    driver_opts: {com.docker.network.bridge.inhibit_ipv4: "true"}
 
 volumes:
   notes:

@@ -60,30 +60,8 @@ ENGINES = (
 TRUE_WORDS = ("true", "1", "on", "t", "y", "yes")
 FALSE_WORDS = ("false", "0", "f", "n", "no", "off")
 
-NETWORKS = """\
-# The networks of each kind of service, with and without keys. Compose has no conditions, so roles.yml looks them up here.
-x-both: &both
-  extends: &image {file: images.yml, service: "image${ROOST_REGISTRY:+-from-registry}"}
-  networks: [cluster, default]
-  environment: &trusted
-    ROOST_TRUSTED_NETWORK: 0-${COMPOSE_PROJECT_NAME}-cluster
-
-x-private: &private
-  extends: *image
-  networks: [cluster]
-  environment: *trusted
-
-x-open: &open # without keys, the host and the user's containers may also run requests past the gateway
-  extends: *image
-  networks: [cluster, default]
-  environment:
-    <<: *trusted
-    ROOST_COORDINATOR_OWNER_ONLY: "false"
-    ROOST_GOSSIP_OWNER_ONLY: "false"
-    ROOST_WORKER_OWNER_ONLY: "false"
-
-services:
-"""
+# The networks of each role without keys, in choices/networks.yml. With keys, they have the role's name.
+KEYLESS_NETWORKS = {"member": "open", "private": "open", "monitor": "open-monitor"}
 
 
 def env_file(names: Iterable[str]) -> str:
@@ -92,16 +70,15 @@ def env_file(names: Iterable[str]) -> str:
     return "\n".join([GENERATED, explanation, "ROOST_IN_COMPOSE=true", *sorted(names), ""])
 
 
-def networks() -> str:
-    """Render a Compose service for each kind of service and each spelling of the switch."""
-    lines = []
-    for kind in ("both", "private"):
-        for word in (*TRUE_WORDS, *FALSE_WORDS):
-            layout = kind if word in TRUE_WORDS else "open"
-            spellings = dict.fromkeys((word, word.title(), word.upper()))
-            lines += [f"  {kind}.ROOST_REQUIRE_KEYS-must-be-true-or-false.is-{spelling}: *{layout}\n" for spelling in spellings]
-        lines.append(f"  {kind}.ROOST_REQUIRE_KEYS-must-be-true-or-false.is-: *open\n")
-    return f"{GENERATED}\n{NETWORKS}{''.join(lines)}"
+def lookup(role: str) -> str:
+    """Render a Compose service for each spelling of the switch. Compose reads a file once for each service, so each role has its own."""
+    choices = {"keys": (role, TRUE_WORDS), "no-keys": (KEYLESS_NETWORKS[role], (*FALSE_WORDS, ""))}
+    lines = [f"x-{name}: &{name} {{extends: {{file: networks.yml, service: {layout}}}}}" for name, (layout, _) in choices.items()]
+    lines.append("services:")
+    for name, (_, words) in choices.items():
+        spellings = dict.fromkeys(spelling for word in words for spelling in (word, word.title(), word.upper()))
+        lines += [f"  ROOST_REQUIRE_KEYS-must-be-true-or-false.is-{spelling}: *{name}" for spelling in spellings]
+    return "\n".join([GENERATED, "# Compose has no conditions, so roles.yml looks a role's networks up here.", *lines, ""])
 
 
 def files() -> dict[str, str]:
@@ -109,7 +86,8 @@ def files() -> dict[str, str]:
     lists = {name: [*(variable_names(settings) - FIXED_SETTINGS.keys()), *TRACES] for name, settings in SERVICES.items()}
     lists["worker"] += ENGINES
     lists |= {"hub": list(HUB), "proxy": list(PROXY)}
-    return {f"settings/{name}.env": env_file(names) for name, names in lists.items()} | {"choices/networks.yml": networks()}
+    settings = {f"settings/{name}.env": env_file(names) for name, names in lists.items()}
+    return settings | {f"choices/{role}.yml": lookup(role) for role in KEYLESS_NETWORKS}
 
 
 def main() -> int:

@@ -126,4 +126,5 @@ services:
       - --enable-feature=exemplar-storage
       - --log.level=warn
       - --web.cors.origin=none
+      - --web.listen-address=prometheus-private:9090
       - --web.external-url=http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}

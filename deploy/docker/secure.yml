@@ -149,6 +149,7 @@ services:
       - --enable-feature=exemplar-storage
       - --log.level=warn
       - --web.cors.origin=none
+      - --web.listen-address=prometheus-private:9090
       - --web.external-url=http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}
     volumes: ["prometheus-certs:/certs:ro"]
     depends_on: *when-certified

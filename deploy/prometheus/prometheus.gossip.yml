@@ -12,7 +12,7 @@ alerting: # used only with the `alert` profile
   alert_relabel_configs: [{regex: grafana_url, action: labeldrop}]
   alertmanagers:
     - dns_sd_configs: # unlike a fixed target, this logs no error without it
-        - {names: [alertmanager], type: A, port: 9093, refresh_interval: 10s}
+        - {names: [alertmanager-private], type: A, port: 9093, refresh_interval: 10s}
 
 scrape_configs:
   - job_name: roost-worker
@@ -41,4 +41,4 @@ scrape_configs:
 
   - job_name: prometheus
     static_configs:
-      - targets: [127.0.0.1:9090]
+      - targets: [prometheus-private:9090]

@@ -19,12 +19,6 @@ services:
     entrypoint: [python, /my-models/outside_server.py]
     volumes: ["./my-models:/my-models:ro"]
 
-  pretend-desktop: # Docker Desktop's DNS has this name
-    <<: *added
-    profiles: [desktop]
-    entrypoint: [sleep, infinity]
-    networks: {cluster: {aliases: [host.docker.internal]}}
-
   prepare-models: {profiles: [download]} # it fails at the proxy, which `up --wait` would report
 
   alertmanager: *soon

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import json
 import os
 import secrets
 import subprocess
 import sys
 import tempfile
 import time
-import urllib.parse
-import urllib.request
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
+import httpx
 from hang_timeout import HANG_TIMEOUT_S
 from unique_ports import free_port
 
@@ -233,8 +232,13 @@ class Stack:
         assert len(samples) <= 1, f"{expression} gives {len(samples)} series"
         return samples[0].value if samples else None
 
+    @cached_property
+    def metrics_token(self) -> str:
+        """The monitors' password, which they ask for if keys are required."""
+        return self.compose("exec", "-T", "prometheus-proxy", "cat", "/scraping/metrics.token").strip()
+
     def prometheus(self, endpoint: str, **parameters: str) -> object:
         """Return the `data` of a Prometheus API response."""
-        url = f"http://127.0.0.1:{self.port('ROOST_PROMETHEUS_PORT')}/api/v1/{endpoint}?{urllib.parse.urlencode(parameters)}"
-        with urllib.request.urlopen(url, timeout=HANG_TIMEOUT_S) as response:
-            return json.loads(response.read())["data"]
+        url = f"http://127.0.0.1:{self.port('ROOST_PROMETHEUS_PORT')}/api/v1/{endpoint}"
+        response = httpx.get(url, params=parameters, auth=("", self.metrics_token), timeout=HANG_TIMEOUT_S, trust_env=False)
+        return response.raise_for_status().json()["data"]

@@ -5,17 +5,20 @@ from __future__ import annotations
 import base64
 import json
 import shutil
+import socket
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 import httpx
+import psutil
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
 
 from tests.containers import outside_server
-from tests.containers.stack import HYBRID, STACK_DEADLINE_S, WORKSPACE, Stack, eventually, run, succeed
+from tests.containers.stack import HYBRID, STACK_DEADLINE_S, WORKSPACE, Stack, eventually, run
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(STACK_DEADLINE_S), pytest.mark.xdist_group("stack")]
 
@@ -154,7 +157,7 @@ def test_the_start_names_the_device_and_the_lines_that_have_no_effect(stack: Sta
 def test_downloads_use_the_proxy_and_nothing_else_does(stack: Stack, key: str) -> None:
     assert complete(stack, key).status_code == 200
     run("docker", "compose", "run", "--rm", "--no-deps", "prepare-models", environment=stack.environment)
-    doctor = run("docker", "exec", stack.container("gateway"), "roost", "doctor", "--prometheus=http://prometheus:9090")
+    doctor = run("docker", "exec", stack.container("gateway"), "roost", "doctor", "--prometheus=http://prometheus-proxy:9090")
     assert "cannot query" not in doctor.stdout + doctor.stderr
     eventually(lambda: "direct /v1/traces" in log_of(stack, "outside") or None, what="a trace")
     proxied = [line for line in log_of(stack, "outside").splitlines() if line.startswith("proxied")]
@@ -177,7 +180,7 @@ def test_a_neighbour_needs_a_key_for_everything(stack: Stack, key: str) -> None:
 def test_a_neighbour_reaches_no_published_port_and_no_address_of_the_cluster_network(stack: Stack) -> None:
     router = stack.inspect("neighbour", "{{range .NetworkSettings.Networks}}{{.Gateway}}{{end}}")
     published = [f"{router}:{stack.port(name)}/metrics" for name in ("ROOST_CONSOLE_PORT", "ROOST_PROMETHEUS_PORT")]
-    proxy = stack.inspect("prometheus-proxy", "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}")
+    proxy = stack.inspect("prometheus-proxy", f'{{{{(index .NetworkSettings.Networks "0-{stack.project}-cluster").IPAddress}}}}')
     assert neighbours_statuses(stack, *published, f"{proxy}:9090/metrics") == [0, 0, 0]
 
 
@@ -188,11 +191,28 @@ def test_prometheus_reaches_every_service_and_the_host_none_but_the_gateway(stac
 
 
 @pytest.mark.parametrize("port", PUBLISHED_MONITORS)
-def test_no_web_page_reads_the_monitors(stack: Stack, port: str) -> None:
-    path = PUBLISHED_MONITORS[port]
-    assert from_host(stack, port, path).status_code == 200
-    assert from_host(stack, port, path, origin="https://page.example.test").status_code == 403
-    assert from_host(stack, port, path, host=f"rebound.example.test:{stack.port(port)}").status_code == 403
+def test_the_monitors_take_a_password_and_no_web_page_reads_them(stack: Stack, key: str, port: str) -> None:
+    path, password = PUBLISHED_MONITORS[port], {"authorization": f"Bearer {stack.metrics_token}"}
+    assert from_host(stack, port, path, **password).status_code == 200
+    assert from_host(stack, port, path).status_code == from_host(stack, port, path, authorization=f"Bearer {key}").status_code == 401
+    assert from_host(stack, port, path, **password, origin="https://page.example.test").status_code == 403
+    assert from_host(stack, port, path, **password, host=f"rebound.example.test:{stack.port(port)}").status_code == 403
+
+
+@pytest.mark.parametrize(("service", "port"), [("prometheus", 9090), ("alertmanager", 9093), ("prometheus-proxy", 9090)])
+def test_the_host_cannot_go_around_the_password(stack: Stack, service: str, port: int) -> None:
+    networks = json.loads(stack.inspect(service, "{{json .NetworkSettings.Networks}}"))
+    [closed] = [name for name in networks if name.endswith("_monitoring")]
+    bridge = "br-" + networks.pop(closed)["NetworkID"][:12]
+    assert socket.AF_INET not in {each.family for each in psutil.net_if_addrs().get(bridge, ())}
+    for network in networks.values():
+        with suppress(httpx.ConnectError):
+            assert httpx.get(f"http://{network['IPAddress']}:{port}/metrics", timeout=HANG_TIMEOUT_S, trust_env=False).status_code == 401
+
+
+def test_prometheus_finds_alertmanager(stack: Stack) -> None:
+    [found] = eventually(lambda: stack.prometheus("alertmanagers")["activeAlertmanagers"] or None, what="Alertmanager")
+    stack.compose("exec", "-T", "prometheus", "promtool", "check", "healthy", f"--url={found['url'].partition('/api')[0]}")
 
 
 def test_an_extra_worker_joins_under_the_name_that_prometheus_gives_it(stack: Stack) -> None:
@@ -200,16 +220,6 @@ def test_an_extra_worker_joins_under_the_name_that_prometheus_gives_it(stack: St
     [name] = eventually(lambda: {each["node_id"] for each in state_of(stack)["workers"]} - {"worker-1"} or None, what="the extra worker")
     eventually(lambda: stack.value(f'up{{job="roost-worker", instance="{name}"}}') or None, what="a scrape of it")
     stack.compose("rm", "--stop", "--force", "worker")
-
-
-def test_where_containers_can_pose_as_the_host_it_needs_a_credential_too(stack: Stack, key: str) -> None:
-    stack.compose("up", "--detach", "--no-build", "pretend-desktop")
-    succeed("docker", "restart", stack.container("prometheus-proxy"))
-    stack.start()
-    token = stack.compose("exec", "-T", "gateway", "cat", "state/metrics.token").strip()
-    statuses = [from_host(stack, "ROOST_PROMETHEUS_PORT", "/metrics", authorization=f"Bearer {each}").status_code for each in (key, token)]
-    assert statuses == [401, 200]
-    stack.compose("rm", "--stop", "--force", "pretend-desktop")
 
 
 def test_without_keys_a_neighbour_reaches_every_service_and_manages_none(stack: Stack) -> None:

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from typing import TypedDict, cast
 
 import pytest
-import yaml
 
 from roost.cli.traffic.conversations import SMALL_MODELS
 from roost.cluster.models.builtin_models import builtin_catalogue
@@ -344,9 +343,3 @@ def test_no_image_is_built_with_a_model(services: dict[str, Service]) -> None:
     extras = {name: service["build"]["args"].get("EXTRAS", "") for name, service in services.items() if "build" in service}
     assert not {name for name, wanted in extras.items() if "demo" in wanted.split(",")}
     assert len({service["image"] for name, service in services.items() if name.startswith("worker-")}) == 1
-
-
-def test_every_network_in_use_is_declared() -> None:
-    """Docker Compose adds `default` itself, but podman-compose refuses the file without it."""
-    content = yaml.safe_load((WORKSPACE / "docker-compose.yml").read_text())
-    assert {name for service in content["services"].values() for name in service.get("networks", ())} <= set(content["networks"])

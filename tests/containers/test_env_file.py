@@ -104,7 +104,11 @@ def test_every_server_checks_its_callers_or_is_out_of_reach(
         assert not any(variable.endswith("_INSECURE") and value for variable, value in environment.items()), name
         assert any(variable.endswith("_OWNER_ONLY") for variable in environment) != has_keys, name
     for name in named(services, "(prometheus|grafana|alertmanager)(-proxy)?"):
-        assert set(services[name]["networks"]) == ({"cluster"} if has_keys else {"cluster", "default"}), name
+        closed = {"monitoring"} if name == "grafana" else {"cluster", "monitoring"}
+        assert set(services[name]["networks"]) == (closed if has_keys else {"cluster", "default", "monitoring"}), name
+    for name in named(services, "prometheus|alertmanager"):
+        assert any(word.startswith(f"--web.listen-address={name}-private:") for word in services[name]["command"]), name
+        assert ("extra_hosts" in services[name]) != has_keys, name
     for name in named(services, r"etcd-\d"):
         assert set(services[name]["networks"]) == {"etcd"}, name
 
@@ -120,7 +124,9 @@ def test_grafana_takes_no_password_but_one_that_the_user_chose(tmp_path: Path, p
 @pytest.mark.parametrize("spec", [SECURE, INIT], ids=lambda spec: spec.file)
 def test_the_secure_clusters_monitors_are_always_out_of_reach(tmp_path: Path, spec: StackSpec) -> None:
     services = services_with(tmp_path, spec, {"ROOST_REQUIRE_KEYS": "false"})
-    assert {network for name in ("prometheus", "grafana", "alertmanager") for network in services[name]["networks"]} == {"cluster"}
+    assert set(services["grafana"]["networks"]) == {"monitoring"}
+    assert "--web.listen-address=prometheus-private:9090" in services["prometheus"]["command"]
+    assert "extra_hosts" not in services["prometheus"]
 
 
 def test_an_overrides_own_env_file_still_applies(tmp_path: Path) -> None:

@@ -5,10 +5,11 @@ services:
 
   member: # on both networks: it can call the user's containers, and checks its own callers
     extends:
-      file: networks.yml
-      service: both.ROOST_REQUIRE_KEYS-must-be-true-or-false.is-${IS_SECURE_CLUSTER:-${ROOST_REQUIRE_KEYS:-${ROOST_GATEWAY_REQUIRE_KEYS:-${ROOST_LISTEN:+true}}}}
+      file: member.yml
+      service: &keys ROOST_REQUIRE_KEYS-must-be-true-or-false.is-${IS_SECURE_CLUSTER:-${ROOST_REQUIRE_KEYS:-${ROOST_GATEWAY_REQUIRE_KEYS:-${ROOST_LISTEN:+true}}}}
 
   private: # with keys, it is only on `cluster`
-    extends:
-      file: networks.yml
-      service: private.ROOST_REQUIRE_KEYS-must-be-true-or-false.is-${IS_SECURE_CLUSTER:-${ROOST_REQUIRE_KEYS:-${ROOST_GATEWAY_REQUIRE_KEYS:-${ROOST_LISTEN:+true}}}}
+    extends: {file: private.yml, service: *keys}
+
+  monitor: # with keys, it listens only on `monitoring`
+    extends: {file: monitor.yml, service: *keys}

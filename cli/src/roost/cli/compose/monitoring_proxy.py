@@ -1,7 +1,7 @@
 """Publish Prometheus, Grafana or Alertmanager on the host, and keep web pages out: `python -m ... HOST:PORT` listens on the same port.
 
 None of the three checks the Host header, so a page could read them by DNS rebinding. Alertmanager also allows every CORS origin.
-With keys required, and where other containers reach the host's loopback, the gateway's metrics token is the password.
+With keys required, the gateway's metrics token is the password of all but the cluster's own containers.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from roost.service.auth.docker_host import containers_can_pose_as_host
 from roost.service.auth.host_header import is_public_name
+from roost.service.auth.trusted_network import NETWORK_VARIABLE, TrustedNetwork, find_trusted_network
 
 TOKEN_FILE: Final = Path("/scraping/metrics.token")
 HEAD_TIMEOUT_S: Final = 30.0
@@ -44,9 +44,8 @@ def is_from_other_site(headers: Mapping[str, str]) -> bool:
 
 
 def needs_password(environment: Mapping[str, str]) -> bool:
-    """Return whether the monitors are closed to the user's containers, and those could reach them through the host. Blocks."""
-    requires_keys = environment.get("ROOST_COORDINATOR_OWNER_ONLY") != "false"  # see deploy/docker/choices/networks.yml
-    return requires_keys and containers_can_pose_as_host()
+    """Return whether the cluster requires keys."""
+    return environment.get("ROOST_COORDINATOR_OWNER_ONLY") != "false"  # see deploy/docker/choices/networks.yml
 
 
 def has_password(authorization: str, token_file: Path) -> bool:
@@ -63,10 +62,11 @@ def has_password(authorization: str, token_file: Path) -> bool:
 class MonitoringProxy:
     """Checks the head of a connection's first request, and then copies bytes. The service closes it after that request."""
 
-    def __init__(self, host: str, port: int, token_file: Path | None) -> None:
-        """Relay to `host` and `port`. With `token_file`, require its token."""
+    def __init__(self, host: str, port: int, token_file: Path | None, trusted: TrustedNetwork | None = None) -> None:
+        """Relay to `host` and `port`. With `token_file`, require its token from callers outside `trusted`."""
         self._connect = partial(asyncio.open_connection, host, port)
         self._token_file = token_file
+        self._trusted = trusted
         self._connections = 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -86,7 +86,8 @@ class MonitoringProxy:
         if is_from_other_site(headers):
             writer.write(_FORBIDDEN)
             return
-        if self._token_file is not None:
+        is_trusted = self._trusted is not None and self._trusted.admits(writer.get_extra_info("peername")[0])
+        if self._token_file is not None and not is_trusted:
             # A client that logs in to Grafana needs Authorization for that.
             name = "proxy-authorization" if "proxy-authorization" in headers else "authorization"
             if not has_password(headers.get(name, ""), self._token_file):
@@ -119,12 +120,13 @@ async def _copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> N
             await target.drain()
 
 
-async def _run(address: str, token_file: Path | None) -> None:
+async def _run(address: str, token_file: Path | None, trusted: TrustedNetwork | None) -> None:
     host, _, port = address.partition(":")
-    proxy = MonitoringProxy(host, int(port), token_file)
+    proxy = MonitoringProxy(host, int(port), token_file, trusted)
     server = await asyncio.start_server(proxy.serve, "0.0.0.0", int(port))  # noqa: S104 - Compose publishes it on loopback
     await server.serve_forever()
 
 
 if __name__ == "__main__":
-    asyncio.run(_run(sys.argv[1], TOKEN_FILE if needs_password(os.environ) else None))
+    network = find_trusted_network(os.environ.get(NETWORK_VARIABLE, ""))
+    asyncio.run(_run(sys.argv[1], TOKEN_FILE if needs_password(os.environ) else None, network))
