@@ -359,6 +359,18 @@ def test_a_rebuilt_first_machine_gets_its_revocations_back_from_a_member(tmp_pat
     assert revoked.cutoff("operator/ada")
 
 
+def test_a_rebuilt_first_machine_and_its_members_share_a_gossip_key_that_no_removed_machine_has(tmp_path):
+    with first_machine_in(tmp_path / "cluster", has_sidecars=True) as first:
+        kept, config = first.join("kept", "10.0.0.3")
+        backup = shutil.copytree(first.folder.path, tmp_path / "backup")
+        _, sold = first.join("sold", "10.0.0.2")
+        removal.remove_machine(first.folder, "sold")
+        config = joined_machine.renew(kept, config)
+    with first_machine_in(backup, has_sidecars=True) as first:
+        joined_machine.renew(kept, config.model_copy(update={"server_port": first.client.port}))
+    assert (kept.path / "gossip.keys").read_text() == (backup / "gossip.keys").read_text() != sold.grant.sidecar.gossip_keys
+
+
 def test_a_member_cannot_make_up_a_revocation(first):
     revoke(first.folder.path, [CertificateSubject(Role.OPERATOR, "ada")])
     node, config = first.join("a", "10.0.0.2")

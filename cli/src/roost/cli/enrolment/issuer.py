@@ -21,7 +21,6 @@ from roost.cli.certificates import (
     load_or_create_key,
     read_revocations,
     replace_file,
-    revoke_again,
     utc_text,
 )
 from roost.cli.enrolment import messages
@@ -30,12 +29,12 @@ from roost.cli.enrolment.hosts import canonical_host, canonical_hosts, init_comm
 from roost.cli.enrolment.join_token import pin_of, public_key_pem
 from roost.cli.enrolment.messages import AuthorityRequest, EnrolmentGrant, EnrolRequest, JsonRecord, RenewRequest, SignedRevocations
 from roost.cli.enrolment.registry import JoinedNode, NodeRegistry
-from roost.cli.enrolment.removal import remove_revoked_machines
+from roost.cli.enrolment.removal import recover_revocations
 from roost.cli.enrolment.state import GOSSIP_KEYS_FILE, FirstMachineConfig, StateFolder, first_problem
 from roost.cli.subcommands.credentials import LOCAL_HOSTS
 from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
-from roost.service.auth.revocations import Cutoffs, merged
+from roost.service.auth.revocations import Cutoffs
 from roost.service.auth.roles import Role
 from roost.service.files import SHARED
 from roost.service.process.addresses import is_lost, join
@@ -140,12 +139,9 @@ class CertificateIssuer:
     def _take_back(self, latest: SignedRevocations) -> None:
         """Apply the revocations that this CA has signed, but that its list lacks since a restore. Anybody may bring them."""
         present = read_revocations(self._authority.revocations)
-        if merged(present, latest.revoked) == present:
-            return
-        if _is_signed_by(self._authority.key.public_key(), messages.revocations_statement(latest.revoked), latest.signature):
-            revoke_again(self._folder.path, latest.revoked)
-            self._folder.audit("revocations_recovered", holders=sorted(latest.revoked.keys() - present.keys()))
-            remove_revoked_machines(self._folder)
+        lost = {holder: cutoff for holder, cutoff in latest.revoked.items() if cutoff > present.get(holder, 0)}
+        if lost and _is_signed_by(self._authority.key.public_key(), messages.revocations_statement(latest.revoked), latest.signature):
+            recover_revocations(self._folder, lost)
 
     def _signed_latest(self, revoked: Cutoffs) -> SignedRevocations:
         latest = dict(heapq.nlargest(messages.MAX_SIGNED_REVOCATIONS, revoked.items(), key=lambda entry: entry[1]))

@@ -6,9 +6,9 @@ import base64
 import secrets
 import time
 
-from roost.cli.certificates import SECRET_MODE, CertificateSubject, read_revocations, replace_file, revoke
+from roost.cli.certificates import SECRET_MODE, CertificateSubject, read_revocations, replace_file, revoke, revoke_again
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, StateFolder
-from roost.service.auth.revocations import revocations_file
+from roost.service.auth.revocations import Cutoffs, revocations_file
 from roost.service.auth.roles import Role
 
 
@@ -34,6 +34,17 @@ def remove_revoked_machines(folder: StateFolder) -> None:
     for name, node in nodes.items():
         if cutoffs.get(CertificateSubject(Role.WORKER, name).identity, 0) > node.cutoff:
             remove_machine(folder, name)
+
+
+def recover_revocations(folder: StateFolder, lost: Cutoffs) -> None:
+    """Apply the revocations that a restore has lost. Raises InvalidField or OSError."""
+    revoke_again(folder.path, lost)
+    folder.audit("revocations_recovered", holders=sorted(lost))
+    remove_revoked_machines(folder)
+    sidecars = [name for role, _, name in (holder.partition("/") for holder in lost) if role == Role.SIDECAR.value]
+    if sidecars and (folder.path / GOSSIP_KEYS_FILE).exists():  # one that joined after the backup has the restored key too
+        write_new_gossip_key(folder)
+        revoke(folder.path, [CertificateSubject(Role.SIDECAR, name) for name in sidecars])  # members fetch the key when the list changes
 
 
 def write_new_gossip_key(folder: StateFolder) -> None:

@@ -123,11 +123,10 @@ class KeyRing:
         self._by_name: dict[str, ApiKey] = {}
         self.with_quota: frozenset[str] = frozenset()  # names
         self.tenants: frozenset[str] = frozenset()
-        self.has_had_any = False  # revoked keys count
         self._by_header: dict[str | bytes, ApiKey] = {}  # saves hashing
         self._parsed: dict[tuple[str, str, str], tuple[str, ApiKey]] = {}  # saves parsing the keys that a change leaves alone
 
-    def replace(self, entries: Iterable[tuple[str, str, str]], *, has_revoked: bool = False) -> None:
+    def replace(self, entries: Iterable[tuple[str, str, str]]) -> None:
         """Replace the keys, given each one's name, settings and details. One with a setting that this version lacks is not valid."""
         parsed = {}
         for entry in entries:
@@ -135,7 +134,6 @@ class KeyRing:
                 parsed[entry] = self._parsed.get(entry) or _stored_key(*entry)
             except InvalidField as error:
                 get_logger().warning("key_ignored", key=entry[0], why=str(error))
-        self.has_had_any |= has_revoked or bool(parsed)
         self._parsed, self._by_name = parsed, {key.caller.name: key for _, key in parsed.values()}
         self.with_quota = frozenset(name for name, key in self._by_name.items() if any(key.quotas))
         self.tenants = frozenset(key.caller.tenant for key in self._by_name.values() if key.caller.tenant)

@@ -8,13 +8,9 @@ from __future__ import annotations
 
 import hashlib
 from functools import lru_cache
-from typing import Final
 
 from roost.service.auth.callers import Caller, caller
 from roost.service.auth.tenants import MAY_ACT_FOR_TENANTS
-
-# A worker takes "" to mean that nobody else has ever filled a server's cache. Only a gateway knows when that is no longer true.
-KEYLESS_AMONG_KEYS: Final = "#keyless"
 
 
 def owner_of(identity: Caller | None) -> str:

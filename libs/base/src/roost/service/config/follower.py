@@ -84,11 +84,6 @@ class ConfigFollower:
         """Whether a coordinator's stream has brought the snapshot in effect."""
         return bool(self._serials)
 
-    @property
-    def has_revoked_keys(self) -> bool:
-        """Whether this process has ever seen a key revoked."""
-        return bool(self._keys.revoked)
-
     def saved(self) -> Sequence[ConfigEntry] | None:
         """Return the entries of the last snapshot on disk, or None if there is no usable one."""
         try:

@@ -40,8 +40,7 @@ class ClusterAccess:
     def set_entries(self, entries: Sequence[admin_pb2.ConfigEntry]) -> None:
         """Replace the keys and tenants. Blocks."""
         self.tenants.distribute({entry.name: parse_settings(entry.settings_json) for entry in entries if entry.kind == TENANT})
-        keys = ((entry.name, entry.settings_json, entry.details_json) for entry in entries if entry.kind == KEY)
-        self.keys.replace(keys, has_revoked=self.follower.has_revoked_keys)
+        self.keys.replace((entry.name, entry.settings_json, entry.details_json) for entry in entries if entry.kind == KEY)
 
 
 class _GatewayConfigUser:

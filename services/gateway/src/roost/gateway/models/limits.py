@@ -24,14 +24,14 @@ class ModelLimits:
     """Applies the current caller's limit, if the caller has a key with one."""
 
     def __init__(self, keys: KeyRing, directory: ModelDirectory) -> None:
-        self.keys = keys
+        self._keys = keys
         self.directory = directory
 
     def listed(self) -> frozenset[str] | None:
         """Return the names that the caller's key lists, or None if the caller may use any model. Raises NotIdentified."""
         if (identity := caller.get()) is None or not identity.is_key:
             return None
-        if (key := self.keys.get(identity.name)) is None:
+        if (key := self._keys.get(identity.name)) is None:
             raise NotIdentified
         return key.models
 

@@ -15,10 +15,10 @@ from roost.cluster.chat import Chat
 from roost.cluster.errors import NoWorkers, Preempted
 from roost.cluster.names import PRIORITIES
 from roost.flow.flow import MIN_TIMEOUT_S
-from roost.gateway.models.limits import ModelLimits
+from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.requests.request import WAITING, GatewayEvent, GatewayLimits, ServedRequest
 from roost.service.auth.callers import caller_label
-from roost.service.auth.ownership import KEYLESS_AMONG_KEYS, owner_of
+from roost.service.auth.ownership import owner_of
 from roost.service.auth.tenants import Tenants
 
 
@@ -26,10 +26,10 @@ class ClusterCalls:
     """Starts the client's call for each request."""
 
     def __init__(
-        self, client: RoostClient, model_limits: ModelLimits, tenants: Tenants, limits: GatewayLimits, clock: Callable[[], float]
+        self, client: RoostClient, models: ModelDirectory, tenants: Tenants, limits: GatewayLimits, clock: Callable[[], float]
     ) -> None:
         self._client = client
-        self._models, self._keys = model_limits.directory, model_limits.keys
+        self._models = models
         self._tenants = tenants
         self._limits = limits
         self._clock = clock
@@ -48,7 +48,7 @@ class ClusterCalls:
         if served.is_background:  # it may have waited for its tenant's rate
             options["timeout_s"] = max(MIN_TIMEOUT_S, (options["timeout_s"] or 0.0) - (self._clock() - served.began_at))
         options["tenant"], options["reports_start"] = served.tenant, reports_start
-        options["owner"] = owner_of(served.caller) or (KEYLESS_AMONG_KEYS if self._keys.has_had_any else "")
+        options["owner"] = owner_of(served.caller)
         if isinstance(request.prompt, Forward | Chat):
             options["unfit_models"] = self._models.unfit_models(request.model, request.prompt)
         if self._tenants.is_enabled:

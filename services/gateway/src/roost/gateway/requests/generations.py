@@ -57,7 +57,7 @@ class Generations:
         self.model_limits = model_limits
         self.reporter = reporter
         reporter.listed_name = model_limits.directory.listed_name
-        self._calls = ClusterCalls(client, model_limits, tenant_limits.tenants, limits, clock)
+        self._calls = ClusterCalls(client, model_limits.directory, tenant_limits.tenants, limits, clock)
         self._clock = clock
 
     async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent]:  # noqa: C901, PLR0912, PLR0915 - one generator for every token
