@@ -11,6 +11,7 @@ from contextlib import ExitStack, asynccontextmanager
 import fork_server
 import grpc
 import httpx
+import psutil
 import pytest
 from foreground import Foreground, eventually
 from grpc_health.v1.health_pb2 import HealthCheckRequest
@@ -166,6 +167,9 @@ def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_ov
     operator, sold = credentials(cluster, "operator.pem", "operator.key"), credentials(tmp_path / "sold", "worker.pem", "node.key")
     coordinator, sidecar_of_kept = f"--coordinator=127.0.0.1:{ports['coordinator']}", f"--coordinator=127.0.0.3:{ports['sidecar']}"
 
+    def known_workers():
+        return [each["node_id"] for each in roost("state", "--json", coordinator, *operator)["workers"]]
+
     def live_workers():
         """Return the number of requests that each live worker runs."""
         state = roost("state", "--json", coordinator, *operator) or {"workers": []}
@@ -198,7 +202,7 @@ def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_ov
             running.callback(start(f"sold-{spec.name}", sys.executable, "-m", spec.module, *spec.arguments).process.kill)
         eventually(lambda: live_workers() == {"sold": 0})
         assert roost("load", "slow", coordinator, *operator)
-        start("kept", *ROOST, *join("kept", "127.0.0.3")).printed("Ready")
+        (kept := start("kept", *ROOST, *join("kept", "127.0.0.3"))).printed("Ready")
         eventually(lambda: members() == {"first", "sold", "kept"})
         assert roost("members", sidecar_of_kept, *sold)
         assert not roost("certs", "revoke", str(cluster), "worker", "sold")
@@ -214,7 +218,14 @@ def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_ov
         assert client.post(url, json=body | {"max_tokens": 2}).headers["x-roost-worker"] == "kept"
 
         eventually(lambda: members() == {"first", "kept"})
-        assert [each["node_id"] for each in roost("state", "--json", coordinator, *operator)["workers"]] == ["kept"]
+        eventually(lambda: known_workers() == ["kept"])
         assert not roost("members", sidecar_of_kept, *sold)
         assert not roost("state", coordinator, *sold)
         assert not roost(*join("again", "127.0.0.4"), "--no-start")
+
+        for each in (*psutil.Process(kept.process.pid).children(recursive=True), kept.process):
+            each.kill()
+        eventually(lambda: not live_workers())
+        assert known_workers() == ["kept"]
+        assert roost("nodes", "remove", "kept", f"--dir={cluster}")
+        eventually(lambda: not known_workers())

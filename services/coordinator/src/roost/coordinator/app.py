@@ -129,6 +129,7 @@ async def coordinator(
                     _tick_loop(events, settings.dead_after_s),
                     _gauge_loop(events),
                     parts.dispatcher.run(parts.streams),
+                    parts.connections.forget_removed(),
                     _update_health(server, stop, parts, WARMUP_S if warmup_s is None else warmup_s, is_alone=settings.is_alone),
                     parts.shadow_decisions.run(),
                     parts.config.run(is_alone=settings.is_alone),
@@ -173,6 +174,7 @@ async def _database(settings: CoordinatorSettings) -> AsyncIterator[Database | N
 class _Parts:
     events: WorkerEvents
     streams: WorkerStreams
+    connections: Connections
     dispatcher: CommandDispatcher
     services: Sequence[ServiceBinding]
     catalogue: SchedulerCatalogue
@@ -275,6 +277,7 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
     return _Parts(
         events,
         streams,
+        connections,
         dispatcher,
         services,
         catalogue,

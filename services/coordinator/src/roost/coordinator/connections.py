@@ -16,10 +16,11 @@ from roost.coordinator.worker_events import WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.scheduler.admin.commands import Command
 from roost.scheduler.admin.streams import WorkerMessage, first_report, serve_stream
-from roost.service.auth.revocations import RevokedCertificates
+from roost.service.auth.revocations import CHECK_S, RevokedCertificates
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write
 
+MAX_CUTOFFS: Final = 10_000
 BREAK_DETECTION_S: Final = 0.1  # a broken stream resembles a clean close until gRPC cancels the call a moment later
 
 
@@ -45,6 +46,16 @@ class Connections:
         self._welcome = welcome
         self._stop = stop
         self._revoked = revoked
+        self._cutoffs: dict[str, int] = {}  # of the workers' certificates when they connected; the oldest first
+
+    async def forget_removed(self) -> None:
+        """Keep forgetting the disconnected workers whose certificates get revoked, so that they are not reported as dead."""
+        while self._revoked is not None:
+            await asyncio.sleep(CHECK_S)
+            for name, cutoff in list(self._cutoffs.items()):
+                if name not in self._streams and self._cutoff_of(name) != cutoff:
+                    del self._cutoffs[name]
+                    self._events.worker_removed(name)
 
     async def serve(
         self, messages: Incoming[WorkerMessage], write: Write[MessageToWorker], on_open: Callable[[], None] = lambda: None
@@ -66,7 +77,11 @@ class Connections:
         self._events.report(first, is_streamed=True, stream=number)
         stream = self._streams.open(first.node_id, first.epoch, number)
         on_open()
-        is_clean_close, cutoff = False, self._cutoff_of(first.node_id)
+        is_clean_close = False
+        self._cutoffs.pop(first.node_id, None)
+        self._cutoffs[first.node_id] = self._cutoff_of(first.node_id)
+        if len(self._cutoffs) > MAX_CUTOFFS:
+            del self._cutoffs[next(iter(self._cutoffs))]
 
         def report(state: WorkerState) -> None:
             self._events.report(state, is_streamed=True, stream=number)
@@ -79,8 +94,6 @@ class Connections:
             if self._streams.close(stream) and not self._stop.is_set:
                 ended = self._events.stream_ended if is_clean_close else self._events.stream_lost
                 ended(stream.worker_id, stream.epoch, stream.number)
-                if self._cutoff_of(stream.worker_id) != cutoff:
-                    self._events.worker_removed(stream.worker_id)
 
     def _cutoff_of(self, worker_id: str) -> int:
         return 0 if self._revoked is None else self._revoked.cutoff(f"worker/{worker_id}")
