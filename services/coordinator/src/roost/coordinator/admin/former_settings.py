@@ -22,31 +22,35 @@ class Replaced(NamedTuple):
 
 
 class FormerSettings:
-    """Each model's latest changes, kept in `file`."""
+    """Each model's latest changes, kept in `file`. It is read at each use, since replicated coordinators may share it."""
 
     def __init__(self, file: Path | None) -> None:
         self._rows = VersionedRows(file)
-        self._by_model: dict[str, list[Replaced]] = {}
-        for row in self._rows.read():
-            with suppress(ValueError, TypeError):
-                name, at, settings = row
-                self._by_model.setdefault(name, []).append(Replaced(float(at), dict(settings)))
 
-    def of(self, name: str) -> list[Replaced]:
-        """Return what a model's changes have replaced, latest first."""
-        return self._by_model.get(name, [])
+    def of(self, *names: str) -> list[Replaced]:
+        """Return what the changes of these entries have replaced, latest first."""
+        by_model = self._read()
+        return sorted((each for name in set(names) for each in by_model.get(name, ())), key=lambda each: -each.at)
 
     async def record(self, name: str, before: Table, after: Table) -> None:
         """Record a change of a model's settings."""
         old, new = dict(flattened(before)), dict(flattened(after))
         if replaced := {".".join(key): old.get(key) for key in sorted(old | new) if old.get(key) != new.get(key)}:
-            self._by_model[name] = [Replaced(time.time(), replaced), *self.of(name)][:KEPT_CHANGES]
-            await self._save()
+            by_model = self._read()
+            await self._save(by_model | {name: [Replaced(time.time(), replaced), *by_model.get(name, ())][:KEPT_CHANGES]})
 
     async def forget(self, name: str) -> None:
         """Forget the changes of a model that was removed."""
-        if self._by_model.pop(name, None):
-            await self._save()
+        if (by_model := self._read()).pop(name, None):
+            await self._save(by_model)
 
-    async def _save(self) -> None:
-        await self._rows.save((name, *each) for name, changes in self._by_model.items() for each in changes)
+    def _read(self) -> dict[str, list[Replaced]]:
+        by_model: dict[str, list[Replaced]] = {}
+        for row in self._rows.read():
+            with suppress(ValueError, TypeError):
+                name, at, settings = row
+                by_model.setdefault(name, []).append(Replaced(float(at), dict(settings)))
+        return by_model
+
+    async def _save(self, by_model: dict[str, list[Replaced]]) -> None:
+        await self._rows.save((name, *each) for name, changes in by_model.items() for each in changes)

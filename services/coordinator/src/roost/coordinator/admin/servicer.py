@@ -109,8 +109,10 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         record = self._weights.records.get(model.name)
         if record is not None and record.commit and COMMIT not in model.details:
             model = replace(model, details_json=json.dumps(model.details | {COMMIT: record.commit, FILE_SHA256: record.sha256}))
-        if is_named and not _is_monitor() and (former := self._editor.former.of(model.name)):  # they may have secrets
-            model = replace(model, details_json=json.dumps(model.details | {FORMER: [each._asdict() for each in former]}))
+        if is_named and not _is_monitor():  # former settings may have secrets
+            holder = self._config.settings_holders().get(model.name, model.name)
+            if former := self._editor.former.of(model.name, holder):
+                model = replace(model, details_json=json.dumps(model.details | {FORMER: [each._asdict() for each in former]}))
         return self._editor.with_last_failure(model)
 
     async def PutEntry(self, request: wire.PutEntryRequest, context: Context) -> wire.PutEntryResponse:
