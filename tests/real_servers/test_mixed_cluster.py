@@ -58,7 +58,7 @@ def test_llama_cpp_opens_no_port_and_whisper_cpp_has_no_route_that_another_proce
     chooses_host |= not can_isolate()
     catalogue = f'[models.chat]\npreset = "llama.cpp"\nsource = "path:{files / "smollm2.gguf"}"\n'
     catalogue += f'[models.whisper]\npreset = "whisper.cpp"\nsource = "path:{files / "whisper.bin"}"\n'
-    catalogue += 'options.host = "127.0.0.1"\n' if chooses_host else ""
+    catalogue += '[presets."whisper.cpp"]\nhost = "127.0.0.1"\n' if chooses_host else ""
     with example_cluster(tmp_path, catalogue, "--memory", "4GB") as roost:
         for model in ("whisper",) if chooses_host else ("chat", "whisper"):
             check_response(roost, files, model)

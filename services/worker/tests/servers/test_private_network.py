@@ -14,4 +14,4 @@ WITHOUT_NAMESPACES = "from roost.worker.engines.command import private_network a
 def test_without_a_namespace_it_starts_only_in_a_container(tmp_path, place, starts):
     command = [sys.executable, "-c", WITHOUT_NAMESPACES, "socket", "1", place, "touch", "started"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode == 0, (tmp_path / "started").exists(), "options.host" in done.stderr) == (starts, starts, not starts)
+    assert (done.returncode == 0, (tmp_path / "started").exists(), ".host" in done.stderr) == (starts, starts, not starts)

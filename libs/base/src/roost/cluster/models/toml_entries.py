@@ -61,7 +61,7 @@ _ELSEWHERE: Final = {  # what a Modelfile calls these settings
     "system": "request.system",
 }
 _GROUP_KEYS: Final = ("models", "max_wait_s", "weights")
-_PRESET_KEYS: Final = ("program", "env")
+_PRESET_KEYS: Final = ("program", "env", "host")
 
 
 def normalized_model(entry: Table) -> dict[str, Any]:

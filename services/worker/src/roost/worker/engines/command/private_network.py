@@ -24,7 +24,7 @@ PARENT_POLL_S = 1.0
 IN_IMAGE, ON_HOST = "image", "host"
 _NOT_PRIVATE = (
     "error: this system allows no private network, so every account of this machine could call the server and replace its model. "
-    'To accept that, set options.host = "127.0.0.1"'
+    'To accept that, put this in the models.toml of its worker: presets."whisper.cpp".host = "127.0.0.1"'
 )
 
 
