@@ -295,7 +295,7 @@ services:
       - ./deploy/docker/workers/targets-${ROOST_WORKERS:-3}.yml:/etc/workers.yml:ro
       - scraping:/scraping:ro
       - prometheus:/prometheus
-    healthcheck: {<<: *check, test: [CMD, promtool, check, healthy, "--url=http://prometheus-private:9090"]}
+    healthcheck: {<<: *check, test: [CMD, env, "NO_PROXY=*", promtool, check, healthy, "--url=http://prometheus-private:9090"]}
     depends_on: {gateway-metrics: *done, open-clone: *done, prometheus-proxy: *started}
     stop_grace_period: 20s
 
@@ -339,7 +339,7 @@ services:
     volumes:
       - ./deploy/alertmanager:/etc/alertmanager:ro
       - alertmanager:/alertmanager
-    healthcheck: {<<: *check, test: [CMD, amtool, "--alertmanager.url=http://alertmanager-private:9093", config, show]}
+    healthcheck: {<<: *check, test: [CMD, env, "NO_PROXY=*", amtool, "--alertmanager.url=http://alertmanager-private:9093", config, show]}
     depends_on: {open-clone: *done, alertmanager-proxy: *started}
 
   prometheus-proxy: &monitoring-proxy # publishes the port, keeps web pages out, and with keys asks for a password

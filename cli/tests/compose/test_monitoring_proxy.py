@@ -7,8 +7,10 @@ from pathlib import Path
 
 import httpx
 import pytest
+from hang_timeout import HANG_TIMEOUT_S
 
 from roost.cli.compose.monitoring_proxy import MonitoringProxy
+from roost.cli.doctor.monitoring import check_grafana, check_prometheus
 
 BODY = b"x" * 1_000_000
 
@@ -76,3 +78,10 @@ async def test_a_token_of_the_service_passes_only_beside_the_password(tmp_path: 
         response = await client.get("/", headers=login | {"proxy-authorization": "Bearer right"})
     assert b"glsa_own" in response.content
     assert b"right" not in response.content
+
+
+@pytest.mark.parametrize("check", [check_grafana, check_prometheus])
+async def test_the_doctor_names_the_way_past_the_password(tmp_path: Path, check) -> None:
+    async with proxied(tmp_path / "token") as client:
+        [finding] = await asyncio.to_thread(check, str(client.base_url), 1, HANG_TIMEOUT_S)
+    assert "docker compose exec" in str(finding)

@@ -16,6 +16,10 @@ from roost.service.process.addresses import is_loopback_host
 GRAFANA_TOKEN_VARIABLE: Final = "GRAFANA_SERVICE_ACCOUNT_TOKEN"  # the variable that Grafana's own tools use  # noqa: S105  # a variable name
 QUERY_ERRORS: Final = (OSError, ValueError, KeyError, TypeError, AttributeError, HTTPException)  # no response, or a malformed one
 BUILD_INFO_METRIC: Final = "roost_build_info"
+_INSIDE_COMPOSE: Final = (
+    "it takes a password here; run `docker compose exec gateway roost doctor "
+    "--prometheus http://prometheus-proxy:9090 --grafana http://grafana-proxy:3000`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +50,11 @@ class Monitor:
         return [each["metric"] for each in self.read(f"{prefix}/api/v1/query?{urlencode({'query': expression})}")["data"]["result"]]
 
 
+def _fix_for(error: Exception) -> str:
+    is_composes_proxy = isinstance(error, HTTPError) and 'realm="Roost"' in error.headers.get("WWW-Authenticate", "")
+    return _INSIDE_COMPOSE if is_composes_proxy else "give its address as http://HOST:PORT"
+
+
 def check_prometheus(url: str, live_workers: int, timeout_s: float) -> list[Finding]:
     """Check Prometheus for unscraped workers, mixed versions and firing alerts. Skipped if `url` is empty."""
     if not url:
@@ -55,7 +64,7 @@ def check_prometheus(url: str, live_workers: int, timeout_s: float) -> list[Find
         firing = prometheus.series('ALERTS{alertstate="firing", alertname=~"Roost.+"}')
         return list(check_metrics(prometheus.series(BUILD_INFO_METRIC), [each["alertname"] for each in firing], live_workers))
     except QUERY_ERRORS as error:
-        return [broken(f"cannot query Prometheus at {url}: {error}", "give its address as http://HOST:PORT")]
+        return [broken(f"cannot query Prometheus at {url}: {error}", _fix_for(error))]
 
 
 def check_grafana(url: str, live_workers: int, timeout_s: float, token: str = "") -> list[Finding]:
@@ -67,8 +76,8 @@ def check_grafana(url: str, live_workers: int, timeout_s: float, token: str = ""
         sources = [each for each in grafana.read("/api/frontend/settings")["datasources"].values() if each["type"] == "prometheus"]
         first = min(sources, key=lambda source: (not source["isDefault"], source["name"].lower()), default=None)
     except QUERY_ERRORS as error:
-        fix = "give its address as http://HOST:PORT"
-        if isinstance(error, HTTPError) and error.code in {401, 403}:
+        fix = _fix_for(error)
+        if isinstance(error, HTTPError) and error.code in {401, 403} and fix != _INSIDE_COMPOSE:
             fix = f"it requires a login: put the token of a service account with Viewer access in {GRAFANA_TOKEN_VARIABLE}"
         return [broken(f"cannot query Grafana at {url}: {error}", fix)]
     if first is None:
