@@ -841,6 +841,7 @@ class ConfigSnapshot(_message.Message):
     REPLACES_FIELD_NUMBER: _builtins.int
     GIVES_TURNS_FIELD_NUMBER: _builtins.int
     REVOKED_KEYS_FIELD_NUMBER: _builtins.int
+    HAS_HAD_KEYS_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """Identifies the snapshot in a receipt."""
     revision: _builtins.int
@@ -851,6 +852,8 @@ class ConfigSnapshot(_message.Message):
     """The database's identity. A subscriber refuses another one, or a lower revision. Empty: no database, or a coordinator of 0.2.0."""
     gives_turns: _builtins.bool
     """True: a worker waits for its turn before it restarts a model for a change. False: an older coordinator, which gives no turns."""
+    has_had_keys: _builtins.bool
+    """True: the database has a key, or has had one. A model server that outlives its worker may then hold a key's prompts."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConfigEntry]:
         """All of the role's entries, unless is_unchanged."""
@@ -874,10 +877,11 @@ class ConfigSnapshot(_message.Message):
         replaces: _abc.Iterable[_builtins.str] | None = ...,
         gives_turns: _builtins.bool = ...,
         revoked_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        has_had_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "entries", b"entries", "gives_turns", b"gives_turns", "is_unchanged", b"is_unchanged", "replaces", b"replaces", "revision", b"revision", "revoked_keys", b"revoked_keys", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "entries", b"entries", "gives_turns", b"gives_turns", "has_had_keys", b"has_had_keys", "is_unchanged", b"is_unchanged", "replaces", b"replaces", "revision", b"revision", "revoked_keys", b"revoked_keys", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

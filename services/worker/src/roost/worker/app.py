@@ -189,7 +189,7 @@ async def _worker(
             conversations=conversations,
             request_memory_bytes=settings.request_memory,
             spans=spans,
-            tenants=TenantResolver(None if settings.tenants is None else Tenants(settings.tenants)),
+            tenants=TenantResolver(None if settings.tenants is None else Tenants(settings.tenants), lambda: cluster.follower.has_had_keys),
             registry=service_metrics.registry,
         )
         listening = _build_server(settings, servicer, models.weights_ledger, service_metrics)

@@ -63,11 +63,11 @@ def default_state_dir(role: str, coordinators: Sequence[str], port: int) -> Path
 class ConfigFollower:
     """Keeps a worker's or gateway's copy of the configuration current.
 
-    `last` is the database that the copy is from. `gives_turns` is that of the latest snapshot.
+    `last` is the database that the copy is from. `gives_turns` is that of the latest snapshot, and `has_had_keys` that of any.
     """
 
     def __init__(self, coordinators: Sequence[str], tls: TlsFiles | None, folder: Path) -> None:
-        self.gives_turns = False
+        self.gives_turns = self.has_had_keys = False
         self._coordinators = coordinators
         self._tls = tls
         self._file = folder / SNAPSHOT_FILE
@@ -96,6 +96,7 @@ class ConfigFollower:
                 log.warning("snapshot_ignored", file=str(self._file), why=str(error))
             return None
         self.last, self._keys = lineage_of(snapshot), KeyHistory(snapshot.entries, snapshot.revoked_keys)
+        self.has_had_keys = snapshot.has_had_keys
         return self._keys.without_revoked(snapshot.entries)
 
     def confirm(self, user: ConfigUser) -> None:
@@ -203,9 +204,13 @@ class ConfigFollower:
         self._keys = self._keys.followed_by(entries) if is_same_database else self._keys.replaced_by(entries)
         self.last = Lineage(offered.identity or self.last.identity, offered.revision)
         self.gives_turns = snapshot.gives_turns
+        has_first_key = snapshot.has_had_keys and not self.has_had_keys
+        self.has_had_keys |= has_first_key
         if not is_same:
             await user.apply(self._keys.without_revoked(entries))
+        if not is_same or has_first_key:
             copy = admin_pb2.ConfigSnapshot(entries=entries, database=self.last.identity, revision=self.last.revision)
+            copy.has_had_keys = self.has_had_keys
             copy.revoked_keys.extend(self._keys.revoked)
             await self._save(copy, hello)
         self._serials = {outbox: snapshot.serial}

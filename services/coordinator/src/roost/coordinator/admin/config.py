@@ -412,6 +412,7 @@ class ClusterConfig:
     def _publish(self) -> None:
         in_file = {name for _, name in self._in_file}
         models = [*self._in_file.values(), *(entry for entry in self.stored.of_kind(MODEL, GROUP) if entry.name not in in_file)]
+        self.subscribers.has_had_keys = self.stored.has_had_keys
         self.subscribers.publish(self.stored.lineage, {WORKER: models, GATEWAY: self.stored.of_kind(KEY, TENANT)})
 
 

@@ -25,6 +25,7 @@ class Stored(NamedTuple):
     token: str
     entries: Mapping[EntryId, ConfigEntry]
     unreadable: Mapping[EntryId, str] = MappingProxyType({})
+    has_had_keys: bool = False  # revoked ones count
 
     @property
     def revision(self) -> int:

@@ -69,6 +69,7 @@ class Subscribers:
 
     def __init__(self, *, is_one_machine: bool = False) -> None:
         self.is_one_machine = is_one_machine
+        self.has_had_keys = False  # for the snapshots
         self._all: dict[tuple[str, str], ConfigSubscriber] = {}
         self._parts: dict[str, _Part] = {}
         self._deferred: dict[str, list[WorkerQuery]] = {}  # by worker
@@ -313,7 +314,7 @@ class Subscribers:
                 serial = message.snapshot.serial = self._serial
                 lineage = sent[serial] = self._lineage
                 message.snapshot.database, message.snapshot.revision = lineage.identity, lineage.revision
-                message.snapshot.gives_turns = True
+                message.snapshot.gives_turns, message.snapshot.has_had_keys = True, self.has_had_keys
                 message.snapshot.replaces.extend(lineage.replaces)
                 await write(message)
             await to.has_news.wait()

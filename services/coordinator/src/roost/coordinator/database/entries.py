@@ -40,7 +40,8 @@ def read(connection: Connection, known: Stored | None, *, locks: bool = False) -
                 check_readable(entry)
         except InvalidField as error:
             entries[which], unreadable[which] = replace(entry, settings_json="{}", details_json="{}"), str(error)
-    return Stored(lineage, token, entries, unreadable)
+    has_had_keys = any(kind == KEY for kind, _ in entries) or bool(revocations.revoked_digests(connection))
+    return Stored(lineage, token, entries, unreadable, has_had_keys)
 
 
 def write(connection: Connection, known: Stored | None, which: EntryId, decide: Callable[[Stored], ConfigEntry | None]) -> Stored:
@@ -55,7 +56,7 @@ def write(connection: Connection, known: Stored | None, which: EntryId, decide: 
         entries[which] = entry = replace(entry, revision=lineage.revision)
         connection.execute(ENTRIES.insert(), attributes(entry, *ENTRIES.columns.keys()))
     unreadable = {other: why for other, why in before.unreadable.items() if other != which}
-    return Stored(lineage, _advance(connection, lineage), entries, unreadable)
+    return Stored(lineage, _advance(connection, lineage), entries, unreadable, before.has_had_keys or which[0] == KEY)
 
 
 def take_place_of(connection: Connection, others: Iterable[Lineage]) -> None:

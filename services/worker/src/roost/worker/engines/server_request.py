@@ -121,7 +121,7 @@ class ServerRequest:
         """
         slots, unmanaged = self._traits.slots, self._traits.unmanaged_cache
         if unmanaged is not None and http.path in _CACHING_PATHS:
-            self._may_reuse = unmanaged.admit(origin.owner)
+            self._may_reuse = unmanaged.admit(origin.owner, cluster_has_had_keys=origin.cluster_has_had_keys)
         if slots is None:
             return None
         if self._response is None and http.path in GENERATING_PATHS:

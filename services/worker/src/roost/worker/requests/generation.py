@@ -77,6 +77,7 @@ class GenerationRequest:
     session: int = 0
     tenant: Tenant | None = None  # verified against the caller's identity
     owner: str = ""  # likewise
+    cluster_has_had_keys: bool = False  # set by the worker
     requested_priority: int = 0  # `asked_priority` in worker.proto
     caller: str = ""  # scoped to the identity of the RPC's caller
     reports_start: bool = False
@@ -114,7 +115,8 @@ class GenerationRequest:
 
     def origin_for(self, spec: ModelSpec) -> RequestOrigin:
         """Return whose KV caches the request may use, where its conversation may be, and how schedulers know that conversation."""
-        return RequestOrigin(self.owner, self.cache_peer, describe(spec.name, self.owner, self.hashes, self.session))
+        turn = describe(spec.name, self.owner, self.hashes, self.session)
+        return RequestOrigin(self.owner, self.cache_peer, turn, cluster_has_had_keys=self.cluster_has_had_keys)
 
     @property
     def engine_input(self) -> Input:

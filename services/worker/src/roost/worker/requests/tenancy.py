@@ -7,6 +7,7 @@ and priority limit from the worker's tenants file. Their request fields are igno
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from roost.cluster.conversations import UNVERIFIED
@@ -49,9 +50,13 @@ def _may_act_for_tenants(identity: Caller | None) -> bool:
 
 
 class TenantResolver:
-    """Determines the tenant of each request. `tenants` is the worker's tenant configuration, if any."""
+    """Determines the tenant of each request. `tenants` is the worker's tenant configuration, if any.
 
-    def __init__(self, tenants: Tenants | None) -> None:
+    `has_had_keys` says whether the cluster has ever had an API key.
+    """
+
+    def __init__(self, tenants: Tenants | None, has_had_keys: Callable[[], bool] = lambda: False) -> None:
+        self.has_had_keys = has_had_keys
         self._tenants = tenants
         self._low_weights: dict[str, float] = {}  # stated weights below 1, so that bypassing the gateway does not raise them
         self._has_warned = False

@@ -73,6 +73,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         with self._runtime.count_rejections(request.model, request.decision_id):
             share = self._tenants.resolve(request)
             generation = generation_request_from_wire(request, None, share, self._tenants.owner(request))
+            generation.cluster_has_had_keys = self._tenants.has_had_keys()
             held = self._request_memory.holding(*memory_of(generation))
         parent = request.traceparent
         del request  # free the duplicate of the prompt
@@ -88,6 +89,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         with self._runtime.count_rejections(envelope.model, envelope.decision_id):
             share = self._tenants.resolve(envelope)
             generation = forward_request_from_wire(request, share, self._tenants.owner(envelope))
+            generation.cluster_has_had_keys = self._tenants.has_had_keys()
             held = self._request_memory.holding(*memory_of(generation))
         parent = envelope.traceparent
         del request, envelope  # free the duplicate of the body

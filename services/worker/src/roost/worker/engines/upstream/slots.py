@@ -55,6 +55,7 @@ class RequestOrigin(NamedTuple):
     cache_peer: str = ""
     turn: HeldConversation | None = None  # how schedulers are told of the cache that it leaves
     user: CacheUser = CacheUser()
+    cluster_has_had_keys: bool = False
 
 
 NO_ORIGIN: Final = RequestOrigin()
