@@ -13,7 +13,7 @@ from roost.cluster.errors import ContextExceeded, ModelLoadFailed, NoWorkers
 from roost.service.errors import DETAILS_KEY, from_rpc_error
 from roost.v1 import inference_pb2, inference_pb2_grpc, open_inference_pb2, open_inference_pb2_grpc
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("both releases")]
+pytestmark = [pytest.mark.sweep(0), pytest.mark.slow, pytest.mark.xdist_group("both releases")]
 OVERLONG = "a b " * 500
 
 

@@ -67,6 +67,7 @@ def test_each_profile_still_adds_a_service(surface, clone):
 @pytest.mark.slow
 @pytest.mark.parametrize("place", [".env", "shell"])
 @pytest.mark.parametrize(("files", "service", "name"), PASSED_ON, ids=lambda value: value if isinstance(value, str) else value[-1])
+@pytest.mark.sweep(4)
 def test_a_variable_reaches_its_service(clone, place, files, service, name):
     variables = {"ROOST_ADVERTISE_HOST": "192.0.2.11", name: "7GB"}
     if place == ".env":

@@ -14,7 +14,7 @@ from tiny_gguf import write_tiny_gguf
 from roost.client import Client
 from roost.v1 import open_inference_pb2, open_inference_pb2_grpc
 
-pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("older worker")]
+pytestmark = [pytest.mark.sweep(0), pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("older worker")]
 WITHOUT_SERVER_SETTINGS = "35c4bdde"
 
 

@@ -8,7 +8,7 @@ from engine_subjects import needs_xllamacpp
 from outcome_table import VERSION, outcomes
 from stored_releases import FIXTURES, old_release
 
-pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("outcomes")]
+pytestmark = [pytest.mark.sweep(0), pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("outcomes")]
 # Where 0.4.0 had broken a program for 0.3.0, or gave a wrong result: a part of the step's text, and what must hold instead.
 CORRECTED = {
     '"tool_choice": "required"': {"status 400", '.error.param = "tool_choice"'},

@@ -15,7 +15,7 @@ from stored_releases import old_release
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sweep(0)]
 
 
 @pytest.fixture

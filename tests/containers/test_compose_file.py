@@ -112,6 +112,7 @@ GPU, OWN = "docker-compose.gpu.yml", "examples/own-models.compose.yml"
 
 @pytest.mark.parametrize("more", [(), (OWN,), (GPU,), (OWN, GPU), (GPU, "examples/gpu-vllm.compose.yml")], ids="+".join)
 @pytest.mark.parametrize("spec", [GOSSIP, HYBRID, REPLICATED, SECURE, INIT, JOIN], ids=lambda spec: spec.file)
+@pytest.mark.sweep(7)
 def test_the_files_combine_on_an_ordinary_network_with_the_users_folder(engine: str, spec: StackSpec, more: tuple[str, ...]) -> None:
     settings = {"ROOST_ADVERTISE_HOST": "first.test", "ROOST_MODELS_FOLDER": "/data/my models", "ROOST_TAG": ""}
     services = read(Stack(spec, ports=list(range(19000, 19015)), overrides=more, settings=settings))
@@ -129,6 +130,7 @@ def test_the_files_combine_on_an_ordinary_network_with_the_users_folder(engine: 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("spec", [GOSSIP, HYBRID], ids=lambda spec: spec.file)
+@pytest.mark.sweep(2)
 def test_the_chosen_number_of_workers_share_the_machine(engine: str, spec: StackSpec, count: int) -> None:
     services = read(Stack(spec, settings={"ROOST_WORKERS": str(count), "ROOST_WORKER_MEMORY": ""}))
     running = [name for name, service in services.items() if service.get("deploy", {}).get("replicas", 1)]
@@ -141,6 +143,7 @@ def test_the_chosen_number_of_workers_share_the_machine(engine: str, spec: Stack
 
 @pytest.mark.parametrize(("more", "count"), [((), 1), ((), 2), ((), 3), ((GPU,), 3)])
 @pytest.mark.parametrize("spec", [GOSSIP, HYBRID, REPLICATED], ids=lambda spec: spec.file)
+@pytest.mark.sweep(2)
 def test_no_pod_is_idle_and_the_gateway_names_only_running_sidecars(
     engine: str, spec: StackSpec, more: tuple[str, ...], count: int
 ) -> None:

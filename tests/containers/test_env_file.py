@@ -42,6 +42,7 @@ def named(services: dict[str, Any], pattern: str) -> set[str]:
 
 @with_and_without_gpu
 @every_cluster
+@pytest.mark.sweep(5)
 def test_every_documented_setting_reaches_its_service_unless_the_start_explains_it(
     tmp_path: Path, spec: StackSpec, more: tuple[str, ...]
 ) -> None:
@@ -56,6 +57,7 @@ def test_every_documented_setting_reaches_its_service_unless_the_start_explains_
 
 @with_and_without_gpu
 @every_cluster
+@pytest.mark.sweep(5)
 def test_a_secret_reaches_only_the_services_that_need_it(tmp_path: Path, spec: StackSpec, more: tuple[str, ...]) -> None:
     downloaders = r"worker(-\d)?|prepare-models"
     needs = {
@@ -93,6 +95,7 @@ def test_builds_get_the_proxy_and_unset_variables_are_not_passed_on_as_empty(tmp
     ],
 )
 @pytest.mark.parametrize("spec", [HYBRID, GOSSIP, REPLICATED, NVIDIA], ids=lambda spec: spec.file)
+@pytest.mark.sweep(5)
 def test_every_server_checks_its_callers_or_is_out_of_reach(
     tmp_path: Path, spec: StackSpec, settings: dict[str, str], *, has_keys: bool
 ) -> None:
@@ -148,6 +151,7 @@ def test_a_value_that_compose_cannot_use_fails_with_its_name_and_the_fix(tmp_pat
 
 @with_and_without_gpu
 @every_cluster
+@pytest.mark.sweep(2)
 def test_one_variable_makes_every_service_pull_its_image(tmp_path: Path, spec: StackSpec, more: tuple[str, ...]) -> None:
     services = services_with(tmp_path, spec, {"ROOST_REGISTRY": "registry.test/team"}, more)
     for name, service in services.items():

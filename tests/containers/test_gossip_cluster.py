@@ -26,6 +26,7 @@ from tests.containers.stack_client import (
 )
 
 pytestmark = [
+    pytest.mark.sweep(0),
     pytest.mark.containers,
     pytest.mark.timeout(STACK_DEADLINE_S),
     pytest.mark.xdist_group("stack"),
@@ -81,7 +82,6 @@ def test_operator_commands_reach_any_worker_through_any_sidecar(gossip_stack: St
         assert loaded.returncode == 0, loaded.stderr
 
 
-@pytest.mark.sweep(0)
 def test_under_load_every_panel_has_data_and_nothing_fails(gossip_stack: Stack) -> None:
     queries = queries_of("control", "queues").items()
     of_others = re.compile("roost_report|roost_database|roost_gateway|roost_refusals")  # this load goes through no gateway
@@ -116,7 +116,6 @@ def test_a_worker_that_dies_gets_nothing_and_comes_back(gossip_stack: Stack) -> 
     eventually(lambda: everywhere_live(gossip_stack), what=f"{victim} is live again")
 
 
-@pytest.mark.sweep(0)
 def test_a_sidecar_that_dies_is_suspect_then_dead_and_the_others_keep_scheduling(gossip_stack: Stack) -> None:
     victim, (_, *others) = WORKERS[0], gossip_stack.targets
     assert run("docker", "kill", gossip_stack.container(SIDECARS[0])).returncode == 0
@@ -135,7 +134,6 @@ def test_a_sidecar_that_dies_is_suspect_then_dead_and_the_others_keep_scheduling
     eventually(lambda: everywhere_live(gossip_stack), what=f"{victim} is live again, in every view")
 
 
-@pytest.mark.sweep(0)
 def test_alerts_are_evaluated_without_errors(gossip_stack: Stack) -> None:
     response = gossip_stack.prometheus("rules")
     assert isinstance(response, dict)
@@ -144,7 +142,6 @@ def test_alerts_are_evaluated_without_errors(gossip_stack: Stack) -> None:
     assert "RoostSidecarDown" in {rule["name"] for rule in rules}
 
 
-@pytest.mark.sweep(0)
 def test_all_sidecars_can_be_restarted_at_once(gossip_stack: Stack) -> None:
     gossip_stack.compose("restart", *SIDECARS)
     eventually(lambda: everywhere_live(gossip_stack), what="one cluster again")

@@ -206,6 +206,7 @@ def the_gateway_dies(stage):
     stage.names("does not respond", instance=stage.target("gateway"))
 
 
+@pytest.mark.sweep(0)
 def test_the_overview_names_each_incident(engine, tmp_path):
     with ExitStack() as stack:
         stage = Stage(tmp_path, stack)

@@ -8,6 +8,7 @@ from tests.containers.stack import BUILD_DEADLINE_S, COORDINATORS, SIDECARS, STA
 from tests.containers.stack_client import MODEL, OWN_MODEL, all_live, generate, generate_through_gateway, load_on
 
 pytestmark = [
+    pytest.mark.sweep(0),
     pytest.mark.containers,
     pytest.mark.theory,  # several coordinators as processes are among the slow tests
     pytest.mark.timeout(STACK_DEADLINE_S),
@@ -15,7 +16,6 @@ pytestmark = [
 ]  # the first test builds and starts the stack
 
 
-@pytest.mark.sweep(0)
 def test_every_coordinator_knows_every_worker(replicated_stack: Stack) -> None:
     for target in replicated_stack.targets:
         eventually(lambda target=target: all_live(replicated_stack, through=target), what=f"three workers at {target}")  # type: ignore[misc]
@@ -23,7 +23,6 @@ def test_every_coordinator_knows_every_worker(replicated_stack: Stack) -> None:
 
 
 @pytest.mark.parametrize("service", [*COORDINATORS, "etcd-1"])
-@pytest.mark.sweep(1)
 def test_the_others_keep_serving_whichever_one_dies(replicated_stack: Stack, service: str) -> None:
     replicated_stack.compose("kill", service)
     assert generate(replicated_stack, MODEL).completion_tokens == 16
@@ -37,7 +36,6 @@ def test_the_hosts_accounts_cannot_reach_etcd(replicated_stack: Stack) -> None:
     assert replicated_stack.inspect("etcd-2", "{{range $name, $_ := .NetworkSettings.Networks}}{{$name}}{{end}}") == network
 
 
-@pytest.mark.sweep(0)
 def test_either_gateway_serves_the_users_model_at_the_same_port(replicated_stack: Stack) -> None:
     gateways = replicated_stack.compose("ps", "--quiet", "gateway").split()
     assert len(gateways) == 2
@@ -50,7 +48,6 @@ def test_either_gateway_serves_the_users_model_at_the_same_port(replicated_stack
         eventually(lambda: replicated_stack.value(scraped) == 2 or None, what="both gateways")
 
 
-@pytest.mark.sweep(0)
 def test_images_are_upgraded_under_load_and_nothing_fails(replicated_stack: Stack) -> None:
     replicated_stack.compose("build", "--quiet", settings={"ROOST_REVISION": "next"}, deadline_s=BUILD_DEADLINE_S)
     listing = ("ps", "--quiet", "gateway", *COORDINATORS, *WORKERS, *SIDECARS)

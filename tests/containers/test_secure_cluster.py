@@ -38,6 +38,7 @@ from tests.containers.stack import (
 from tests.containers.stack_client import MODEL, OWN_MODEL, drain, load_on
 
 pytestmark = [
+    pytest.mark.sweep(0),
     pytest.mark.containers,
     pytest.mark.theory,  # processes with certificates and tokens are among the slow tests
     pytest.mark.timeout(STACK_DEADLINE_S),
@@ -169,7 +170,6 @@ def test_prometheus_authenticates_and_anonymous_callers_read_no_metrics(secure_s
         secure_stack.compose("exec", "coordinator", "python", "-c", anonymous_read)
 
 
-@pytest.mark.sweep(0)
 def test_certificates_are_renewed_under_load_and_nothing_fails(secure_stack: Stack) -> None:
     port = secure_stack.port("ROOST_PORT")
     before = ssl.get_server_certificate(("127.0.0.1", port))

@@ -67,6 +67,7 @@ def test_an_answer_with_tools_outlasts_an_outage_and_a_far_worker_gets_a_request
     assert sum(host.received_bytes() for host in hosts.values()) - before < 1.4 * 5_000_000
 
 
+@pytest.mark.sweep(0)
 def test_machines_follow_their_new_addresses_without_a_token(network):
     """As in GPUStack #908 and #3795: the address that was right at the start is not any more."""
     pc = network.host("pc", "10.77.1.11")
@@ -85,6 +86,7 @@ def test_machines_follow_their_new_addresses_without_a_token(network):
 
 
 @pytest.mark.parametrize("init_flags", ["", "--sidecars"])
+@pytest.mark.sweep(1)
 def test_a_laptop_that_returns_from_behind_nat_is_called_directly_again(tmp_path, init_flags):
     with ExitStack() as cleanup:
         network = Network(tmp_path, cleanup, init_flags=init_flags)
@@ -110,6 +112,7 @@ def test_a_laptop_that_returns_from_behind_nat_is_called_directly_again(tmp_path
             eventually(lambda: "laptop" in network.workers("--coordinator 10.77.1.10:7846"))
 
 
+@pytest.mark.sweep(0)
 def test_a_laptop_starts_offline_behind_nat_and_is_docked_without_losing_that_address(network):
     network.behind_nat("home", "10.77.1.30")
     laptop = network.host("laptop", "10.77.1.11")
@@ -130,6 +133,7 @@ def test_a_laptop_starts_offline_behind_nat_and_is_docked_without_losing_that_ad
     assert network.chat() == "laptop"
 
 
+@pytest.mark.sweep(0)
 def test_machines_of_an_earlier_release_serve_before_and_after_their_upgrade(tmp_path):
     release = old_release("564f949a", tmp_path / "source") or pytest.skip("git does not have the release")
     with ExitStack() as cleanup:

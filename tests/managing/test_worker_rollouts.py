@@ -115,6 +115,7 @@ def test_the_replacement_loads_first_and_the_successor_is_ready_only_with_its_mo
 
 
 @pytest.mark.parametrize("way_out", ["repair", "unload", "removal"])
+@pytest.mark.sweep(1)
 def test_a_model_that_worked_and_now_fails_blocks_the_rollout_through_restarts(pods, way_out):
     two_workers(pods, "w-0", "w-1")
     (pods.folder / "w-1/broken").touch()
@@ -220,6 +221,7 @@ def hold_trial_on_first_worker(pods, flag):
 
 
 @pytest.mark.parametrize("flag", ["good", "better"], ids=["undo", "correction"])
+@pytest.mark.sweep(1)
 def test_a_worker_whose_file_is_late_does_not_try_the_entry_that_has_failed(pods, flag):
     hold_trial_on_first_worker(pods, "bad")
     (pods.folder / "w-0/hold").unlink()
@@ -231,6 +233,7 @@ def test_a_worker_whose_file_is_late_does_not_try_the_entry_that_has_failed(pods
 
 
 @pytest.mark.parametrize("undone", ["bad", "other"])
+@pytest.mark.sweep(1)
 def test_an_undo_during_a_trial_and_a_bad_edit_after_it_leave_the_last_replica_up(pods, undone):
     hold_trial_on_first_worker(pods, undone)
     for flag in ("good", "bad"):

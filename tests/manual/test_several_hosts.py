@@ -53,6 +53,7 @@ def test_sidecars_on_two_machines_route_to_both_workers(lan):
     eventually(lambda: answering_worker(first) == "worker-2")
 
 
+@pytest.mark.sweep(0)
 def test_a_standby_coordinator_on_another_machine_takes_over(lan):
     need("etcd")
     url = "http://10.0.0.9:2379"

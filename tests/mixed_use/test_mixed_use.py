@@ -25,6 +25,7 @@ def seeds():
 
 
 @pytest.mark.parametrize("seed", seeds())
+@pytest.mark.sweep(1)
 def test_every_request_ends_well_and_all_limits_hold(tmp_path, pytestconfig, seed):
     kind = HybridCluster if seed % 2 else OneMachine
     has_gpus = random.Random(seed).random() < 0.5

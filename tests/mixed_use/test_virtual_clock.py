@@ -24,6 +24,7 @@ def play(first, last):
 
 @pytest.mark.sweep(3)
 @pytest.mark.parametrize("first", range(1, 101, 4))
+@pytest.mark.sweep(1)
 def test_no_seed_breaks_a_rule(first):
     runs = play(first, first + 3)
     assert {run["seed"]: run["violations"] for run in runs if run["violations"]} == {}

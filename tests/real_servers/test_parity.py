@@ -244,7 +244,7 @@ def prepared(name, pattern):
     ],
     ids=["smollm2", "gemma"],
 )
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_a_real_model_generates_the_same(tmp_path, plain, name, pattern, routes):
     file = prepared(name, pattern)
     requests = requests_to_generate("What is the capital of France?", "One, two, three, four, five. " * 50)

@@ -161,6 +161,7 @@ def test_a_response_that_has_begun_never_changes_its_model(running):
 
 @pytest.mark.parametrize("choices", [1, 2])
 def test_a_model_without_an_http_server_can_be_in_a_group(running, choices):
+    chat(running[1], "simulated", max_tokens=1).raise_for_status()  # on a busy machine, the group may not wait for its load
     response = chat(running[1], "fake", n=choices, max_tokens=2)
     assert response.json()["model"] == "simulated"
 

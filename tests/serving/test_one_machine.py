@@ -310,6 +310,7 @@ def test_a_downloaded_model_keeps_its_mark_until_it_has_loaded(tmp_path):
 
 
 @pytest.mark.parametrize("command", [("set", "request.forced.max_tokens=1"), ("remove",)], ids=["set", "remove"])
+@pytest.mark.sweep(1)
 def test_a_hub_model_that_0_3_0_has_served_last_answers_and_can_be_changed(tmp_path, command):
     name = "org/m-GGUF:Q8_0"
     (tmp_path / "state").mkdir(mode=0o700)
@@ -335,6 +336,7 @@ def test_a_hub_model_that_0_3_0_has_served_last_answers_and_can_be_changed(tmp_p
             assert (served.complete(name).json()["usage"]["completion_tokens"] == 1) is (command[0] == "set")
 
 
+@pytest.mark.sweep(0)
 def test_a_rejected_change_keeps_the_settings_that_a_hub_model_had_before_a_downgrade(tmp_path):
     name = "org/m-GGUF:Q8_0"
     with stub_hub() as hub:

@@ -84,6 +84,7 @@ def stream_through_kills(http, pids):
 
 
 @pytest.mark.parametrize("start", [served, in_gossip])
+@pytest.mark.sweep(1)
 def test_conversations_keep_to_their_replicas_and_survive_the_loss_of_one(tmp_path, monkeypatch, start):
     gpus = StandInGpus(tmp_path / "gpus", [CARD] * 2).install(monkeypatch)
     models = tmp_path / "models.toml"

@@ -66,6 +66,7 @@ def test_models_take_whole_cards_if_the_cluster_has_one_for_each(tmp_path, monke
 
 
 @pytest.mark.parametrize("plane", ["central", "gossip", "older"])
+@pytest.mark.sweep(2)
 def test_more_models_than_cards_stay_loaded_and_grow_for_any_request(tmp_path, monkeypatch, plane):
     with two_workers(tmp_path, monkeypatch, plane, "abcdefgh") as (_, http):
         first = [ask(http, name) for name in "abc"]
