@@ -371,6 +371,19 @@ def test_a_rebuilt_first_machine_and_its_members_share_a_gossip_key_that_no_remo
     assert (kept.path / "gossip.keys").read_text() == (backup / "gossip.keys").read_text() != sold.grant.sidecar.gossip_keys
 
 
+def test_only_a_restored_state_folder_drops_its_join_tokens_and_names_its_machines(tmp_path, capsys):
+    with first_machine_in(tmp_path / "cluster") as first:
+        token = first.token()
+    with first_machine_in(first.folder.path) as first:
+        first.join("sold", "10.0.0.2", token=token)
+    assert "sold" not in capsys.readouterr().err
+    with first_machine_in(shutil.copytree(first.folder.path, tmp_path / "backup")) as first:
+        assert "sold" in capsys.readouterr().err
+        with pytest.raises(errors.JoinTokenRevoked):
+            first.join("other", "10.0.0.3", token=token)
+        first.join("other", "10.0.0.3")
+
+
 def test_a_member_cannot_make_up_a_revocation(first):
     revoke(first.folder.path, [CertificateSubject(Role.OPERATOR, "ada")])
     node, config = first.join("a", "10.0.0.2")

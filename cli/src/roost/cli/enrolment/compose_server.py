@@ -22,7 +22,7 @@ from roost.cli.enrolment.commands import INIT_DEFAULTS, JOIN_PORT
 from roost.cli.enrolment.first_machine import CLUSTER_FILE
 from roost.cli.enrolment.hosts import canonical_host, is_local_only
 from roost.cli.enrolment.issuer import CertificateIssuer
-from roost.cli.enrolment.removal import remove_revoked_machines
+from roost.cli.enrolment.removal import check_for_restore
 from roost.cli.enrolment.server import EnrolmentServer, listening_socket
 from roost.cli.enrolment.services import tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, FirstMachineConfig, StateFolder
@@ -85,7 +85,7 @@ async def _serve() -> None:
     folder = StateFolder(Path(os.environ["ROOST_CLUSTER_DIR"]))
     config = config_of(os.environ)
     folder.write(CLUSTER_FILE, config)
-    remove_revoked_machines(folder)
+    check_for_restore(folder)
     own = replace(tls_files(folder.path, "coordinator"), authority=None)  # joining machines have no client certificate yet
     server = EnrolmentServer(CertificateIssuer(folder, config), server_context(own, "http/1.1"))
     stop = asyncio.Event()

@@ -29,7 +29,7 @@ from roost.cli.enrolment.join_token import new_join_token
 from roost.cli.enrolment.messages import TRUST_DOMAIN
 from roost.cli.enrolment.own_hosts import DETECTED, choose_hosts, watch_address
 from roost.cli.enrolment.registry import NodeRegistry
-from roost.cli.enrolment.removal import remove_revoked_machines, write_new_gossip_key
+from roost.cli.enrolment.removal import check_for_restore, write_new_gossip_key
 from roost.cli.enrolment.server import EnrolmentServer, listening_socket
 from roost.cli.enrolment.services import enter_directory_of, first_machine_processes, local_host, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, FirstMachineConfig, StateFolder
@@ -111,7 +111,7 @@ def set_up(folder: StateFolder, config: FirstMachineConfig) -> CertificateIssuer
         if (path / AUTHORITY_FILE).exists():
             raise InvalidField("dir", f"{path} has a CA certificate without {AUTHORITY}.key; restore the key, or choose another --dir")
         make_authority(path, TRUST_DOMAIN)
-    remove_revoked_machines(folder)
+    check_for_restore(folder)
     is_moved = config.address_origin == DETECTED and (path / CLUSTER_FILE).exists()  # DHCP may give it a joined machine's old address
     with folder.registry() as registry:
         for name, node in registry.nodes.items():

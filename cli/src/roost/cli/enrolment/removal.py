@@ -6,10 +6,12 @@ import base64
 import secrets
 import time
 
-from roost.cli.certificates import SECRET_MODE, CertificateSubject, read_revocations, replace_file, revoke, revoke_again
+from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, read_revocations, replace_file, revoke, revoke_again
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, StateFolder
+from roost.cli.runner import print_stderr
 from roost.service.auth.revocations import Cutoffs, revocations_file
 from roost.service.auth.roles import Role
+from roost.service.catalogue_file import truncate_names
 
 
 def remove_machine(folder: StateFolder, name: str) -> list[str]:
@@ -26,7 +28,26 @@ def remove_machine(folder: StateFolder, name: str) -> list[str]:
     return token_ids
 
 
-def remove_revoked_machines(folder: StateFolder) -> None:
+def check_for_restore(folder: StateFolder) -> None:
+    """At a start, undo what a backup has brought back. Raises InvalidField or OSError.
+
+    A copy of the folder cannot know which join tokens were revoked since, so it accepts none of them.
+    """
+    _remove_revoked_machines(folder)
+    inode = (folder.path / f"{AUTHORITY}.key").stat().st_ino
+    with folder.registry() as registry:
+        if registry.key_inode not in (0, inode):
+            for token in registry.tokens.values():
+                token.is_revoked = True
+            folder.audit("state_folder_restored", revoked_token_ids=sorted(registry.tokens))
+            print_stderr("roost: this state folder was restored or copied, so its join tokens are revoked; see `roost join-token create`")
+            if registry.nodes:
+                names = ", ".join(truncate_names(sorted(registry.nodes)))
+                print_stderr(f"roost: if you removed one of these machines after the backup, run `roost nodes remove` again: {names}")
+        registry.key_inode = inode
+
+
+def _remove_revoked_machines(folder: StateFolder) -> None:
     """Remove again the machines that an older copy of the registry has brought back. Raises InvalidField or OSError."""
     cutoffs = read_revocations(revocations_file(folder.path / AUTHORITY_FILE))
     with folder.registry() as registry:
@@ -40,7 +61,7 @@ def recover_revocations(folder: StateFolder, lost: Cutoffs) -> None:
     """Apply the revocations that a restore has lost. Raises InvalidField or OSError."""
     revoke_again(folder.path, lost)
     folder.audit("revocations_recovered", holders=sorted(lost))
-    remove_revoked_machines(folder)
+    _remove_revoked_machines(folder)
     sidecars = [name for role, _, name in (holder.partition("/") for holder in lost) if role == Role.SIDECAR.value]
     if sidecars and (folder.path / GOSSIP_KEYS_FILE).exists():  # one that joined after the backup has the restored key too
         write_new_gossip_key(folder)

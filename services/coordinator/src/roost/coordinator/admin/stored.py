@@ -55,5 +55,5 @@ def kept_revocations(names: Sequence[str]) -> list[str]:
 
 def unchecked_keys(names: Sequence[str]) -> list[str]:
     """Return the warning for the keys of a backup whose later history the replaced database did not know; none without such keys."""
-    problem = "The replaced database was not the backup's, so it could not tell which keys were revoked after the backup"
-    return [f"{problem}. Check these with `roost api-keys list`: {', '.join(truncate_names(sorted(names)))}."] if names else []
+    problem = "This database does not know which keys were revoked after the backup, so all of these work now"
+    return [f"{problem}: {', '.join(truncate_names(sorted(names)))}. Revoke again any that should not."] if names else []
