@@ -1,5 +1,6 @@
 """A changed model's replicas restart one at a time, and a change that fails takes none of them down. The server is real llama.cpp."""
 
+import shlex
 import threading
 import time
 from collections import Counter
@@ -104,17 +105,19 @@ def test_untried_changes_keep_the_settings_that_they_replace(tmp_path):
 
     (tmp_path / "files").mkdir()
     write_tiny_gguf(tmp_path / "files/mine.gguf")
-    working = "{% for m in messages %}" + "tuned " * 100 + "{{ m.content }}{% endfor %}"
+    working = "{% for m in messages %}" + 'it\'s "tuned"\n' * 100 + "{{ m.content }}{% endfor %}"
     with managed_cluster(tmp_path) as cluster:
         cluster.start_worker("w1", f"--models={tmp_path / 'files'}")
         cluster.await_subscribers(1)
         for template in (working, '"{{ broken"', ""):
-            cluster.roost("models", "set", "mine", f"options.chat_template={template}")
+            assert "untried" in cluster.roost("models", "set", "mine", f"options.chat_template={template}")
     with managed_cluster(tmp_path) as cluster:
         cluster.start_worker("w1", f"--models={tmp_path / 'files'}")
         cluster.await_subscribers(1)
         assert former() == [{"options.chat_template": each} for each in ("{{ broken", working, None)]
-        assert working in cluster.roost("models", "show", "mine")
+        undo = [line for line in cluster.roost("models", "show", "mine").splitlines() if line.startswith("  roost ")]
+        cluster.roost(*shlex.split(undo[1])[1:])
+        assert cluster.admin("get", "model", "mine").settings == {"options": {"chat_template": working}}
 
         cluster.admin("put", "model", "added", SIMULATED)
         cluster.roost("models", "set", "added", "min_copies=0")

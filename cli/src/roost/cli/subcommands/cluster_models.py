@@ -25,6 +25,7 @@ from roost.cli.storage.upload_files import files_to_upload
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.cli.subcommands.model_changes import describe, follow, former_lines, has_failed
 from roost.client.admin import AdminClient
+from roost.client.client import RoostClient
 from roost.client.removal import find_entry, remove_model
 from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, PENDING, WORKER, ConfigEntry
 from roost.cluster.errors import EditConflict, RoostError, UnknownEntry
@@ -93,7 +94,7 @@ def set_(
     models.toml is changed by editing that file.
 
     If the model must restart, its replicas do so one at a time. If one fails to load, the change is undone, and the command
-    exits with 1. A model that is not loaded takes the change untried, and `roost models show` has its former settings.
+    exits with 1. A model that is not loaded takes the change untried, and `roost models show` says how to undo it.
     """
 
     async def main() -> ExitCode:
@@ -104,10 +105,13 @@ def set_(
                 result = await client.admin.put(entry.kind, entry.name, settings, revision=entry.revision, force=force)
             is_one_machine = await client.admin.is_one_machine()
             result = replace(result, entry=await follow(client.admin, result.entry, is_one_machine=is_one_machine))
+            is_untried = entry.kind == MODEL and not as_json and await _is_unloaded(client, entry.name)
         if has_failed(result.entry):
             show_written(result, describe(result.entry, is_one_machine=is_one_machine), as_json=as_json)
             return ExitCode.FAILED
         show_written(result, _report("Changed", result.entry, is_one_machine=is_one_machine), as_json=as_json)
+        if is_untried:
+            print(printable(f"It is not loaded, so the change is untried. `roost models show {entry.name}` says how to undo it."))
         return ExitCode.OK
 
     run(main, as_json=as_json)
@@ -185,6 +189,10 @@ def _origin_text(entry: ConfigEntry, *, is_one_machine: bool) -> str:
     if is_one_machine:
         return {API: "added", WORKER: "adopted"}.get(entry.origin, entry.origin)
     return entry.origin
+
+
+async def _is_unloaded(client: RoostClient, name: str) -> bool:
+    return any(name in each.names and not (each.ready_on or each.loading_on) for each in await client.models())
 
 
 async def _fits(admin: AdminClient, name: str) -> tuple[ModelFit, ...]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import time
 from collections.abc import Iterator
 from typing import Final
@@ -41,11 +42,11 @@ async def follow(admin: AdminClient, entry: ConfigEntry, *, is_one_machine: bool
 
 
 def former_lines(entry: ConfigEntry) -> Iterator[str]:
-    """Yield a paragraph for each of a model's latest changes, with the values that it has replaced."""
+    """Yield a paragraph for each of a model's latest changes, with the command that puts back what it has replaced."""
     for change in entry.details.get(FORMER, ()):
-        yield from ("", f"Before the change at {time_text(change['at'])} UTC:")
-        for key, value in change["settings"].items():
-            yield f"  {key} was {'unset' if value is None else json.dumps(value, ensure_ascii=False)}"
+        values = (f"{key}={'' if value is None else json.dumps(value, ensure_ascii=False)}" for key, value in change["settings"].items())
+        command = shlex.join(["roost", "models", "set", entry.name, *values])
+        yield from ("", f"To undo the change at {time_text(change['at'])} UTC:", f"  {command}")
 
 
 def describe(entry: ConfigEntry, *, is_one_machine: bool) -> Iterator[str]:
