@@ -11,13 +11,15 @@ from urllib.parse import quote, urlencode, urlsplit
 from urllib.request import ProxyHandler, Request, build_opener
 
 from roost.cli.doctor.findings import Finding, broken, check_metrics, check_scraped
+from roost.cluster.redaction import without_secrets
 from roost.service.process.addresses import is_loopback_host
+from roost.service.process.deployment import Deployment, deployment
 
 GRAFANA_TOKEN_VARIABLE: Final = "GRAFANA_SERVICE_ACCOUNT_TOKEN"  # the variable that Grafana's own tools use  # noqa: S105  # a variable name
 QUERY_ERRORS: Final = (OSError, ValueError, KeyError, TypeError, AttributeError, HTTPException)  # no response, or a malformed one
 BUILD_INFO_METRIC: Final = "roost_build_info"
 _INSIDE_COMPOSE: Final = (
-    "it takes a password here; run `docker compose exec gateway roost doctor "
+    "under Compose, run `docker compose exec gateway roost doctor "
     "--prometheus http://prometheus-proxy:9090 --grafana http://grafana-proxy:3000`"
 )
 
@@ -31,6 +33,8 @@ class Monitor:
     token: str = ""
 
     def read(self, path: str) -> Any:
+        if urlsplit(self.url).username is not None:  # urllib would look all of it up as a host's name
+            raise ValueError("its URL may not have a user or a password")
         request = Request(self.url.rstrip("/") + path)  # noqa: S310  # the URL comes from the operator
         if self.token:
             request.add_unredirected_header("Authorization", f"Bearer {self.token}")
@@ -50,9 +54,12 @@ class Monitor:
         return [each["metric"] for each in self.read(f"{prefix}/api/v1/query?{urlencode({'query': expression})}")["data"]["result"]]
 
 
+def _is_composes_proxy(error: Exception) -> bool:
+    return isinstance(error, HTTPError) and 'realm="Roost"' in error.headers.get("WWW-Authenticate", "")
+
+
 def _fix_for(error: Exception) -> str:
-    is_composes_proxy = isinstance(error, HTTPError) and 'realm="Roost"' in error.headers.get("WWW-Authenticate", "")
-    return _INSIDE_COMPOSE if is_composes_proxy else "give its address as http://HOST:PORT"
+    return _INSIDE_COMPOSE if _is_composes_proxy(error) or deployment() is Deployment.COMPOSE else "give its address as http://HOST:PORT"
 
 
 def check_prometheus(url: str, live_workers: int, timeout_s: float) -> list[Finding]:
@@ -64,7 +71,7 @@ def check_prometheus(url: str, live_workers: int, timeout_s: float) -> list[Find
         firing = prometheus.series('ALERTS{alertstate="firing", alertname=~"Roost.+"}')
         return list(check_metrics(prometheus.series(BUILD_INFO_METRIC), [each["alertname"] for each in firing], live_workers))
     except QUERY_ERRORS as error:
-        return [broken(f"cannot query Prometheus at {url}: {error}", _fix_for(error))]
+        return [broken(f"cannot query Prometheus at {without_secrets(url)}: {error}", _fix_for(error))]
 
 
 def check_grafana(url: str, live_workers: int, timeout_s: float, token: str = "") -> list[Finding]:
@@ -77,12 +84,12 @@ def check_grafana(url: str, live_workers: int, timeout_s: float, token: str = ""
         first = min(sources, key=lambda source: (not source["isDefault"], source["name"].lower()), default=None)
     except QUERY_ERRORS as error:
         fix = _fix_for(error)
-        if isinstance(error, HTTPError) and error.code in {401, 403} and fix != _INSIDE_COMPOSE:
+        if isinstance(error, HTTPError) and error.code in {401, 403} and not _is_composes_proxy(error):
             fix = f"it requires a login: put the token of a service account with Viewer access in {GRAFANA_TOKEN_VARIABLE}"
-        return [broken(f"cannot query Grafana at {url}: {error}", fix)]
+        return [broken(f"cannot query Grafana at {without_secrets(url)}: {error}", fix)]
     if first is None:
         fix = "add the one that scrapes the cluster; deploy/grafana/provisioning/datasources has an example"
-        return [broken(f"Grafana at {url} has no Prometheus data source", fix)]
+        return [broken(f"Grafana at {without_secrets(url)} has no Prometheus data source", fix)]
     source_name = f"Grafana's data source {first['name']}"
     try:
         running = grafana.series(BUILD_INFO_METRIC, f"/api/datasources/proxy/uid/{quote(first['uid'], safe='')}")

@@ -43,7 +43,8 @@ _OWNER_HINT: Final = (
     "only the user who started this service may, on its machine. Call the gateway instead, or give the service --tls-authority or --tokens"
 )
 _COMPOSE_HINT: Final = (
-    "call the gateway instead, or run `docker compose exec gateway roost ...`. A container that you trust can join the network `cluster`"
+    "run commands as `docker compose exec gateway roost ...`, and send requests to the gateway. "
+    "A container that you trust can join the network `cluster`"
 )
 _RECHECK_S: Final = 5.0  # a listing of sockets can miss the owner's
 _PLAINTEXT_KEY_HINT = "send a key in plain text from another machine: enable TLS on this server, or call it from its own machine"
