@@ -2,14 +2,17 @@
 
 import itertools
 import subprocess
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import httpx
 import pytest
 from engine_subjects import needs_xllamacpp
 from example_cluster import needs
 from foreground import eventually
+from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH
+from managed_cluster import managed_cluster
 from serve_process import serving
 from tiny_gguf import TINY_KINDS
 from unique_ports import free_port
@@ -117,3 +120,35 @@ def test_a_server_that_outlives_roost_gives_a_keys_prompt_to_nobody(tmp_path, is
                 assert not reuses(served, {}, text)
         finally:
             server.kill()
+
+
+@pytest.mark.sweep(0)
+def test_keys_stay_apart_across_gateways_through_gossip_and_after_a_workers_death(tmp_path):
+    def check():
+        text = letter()
+        assert not reuses(gateways[0], ada, text)
+        eventually(lambda: reuses(gateways[1], ada, text))
+        assert not reuses(gateways[0], eve, text)
+        body = {"model": "m", "input": "ba", "max_output_tokens": 16}
+        path = f"/responses/{gateways[0].http.post('/responses', json=body, headers=ada).json()['id']}"
+        eventually(lambda: gateways[1].http.get(path, headers=ada).is_success)
+        assert [each.http.get(path, headers=eve).status_code for each in gateways] == [404, 404]
+
+    (models := tmp_path / "models").mkdir()
+    TINY_KINDS["dense"](models / "m.gguf", trained=4096, only_words=True)
+    with managed_cluster(tmp_path) as cluster, ExitStack() as clients:
+        sidecars = {name: cluster.processes.start_sidecar(name) for name in ("w1", "w2")}
+        for name, sidecar in sidecars.items():
+            cluster.start_worker(name, f"--models={models}", f"--sidecar={sidecar}")
+        targets = f"roost://{cluster.address}/{','.join(sidecars.values())}"
+        urls = [cluster.start_gateway("--require-keys", name=name, targets=targets).url for name in ("g1", "g2")]
+        options = {"timeout": HANG_TIMEOUT_S, "trust_env": False}
+        gateways = [SimpleNamespace(http=clients.enter_context(httpx.Client(base_url=f"{url}/v1", **options))) for url in urls]
+        cluster.await_subscribers(4)
+        ada, eve = ({"authorization": f"Bearer {cluster.admin('put', 'key', name, {}).secret}"} for name in ("ada", "eve"))
+        check()
+        cluster.processes.kill("coordinator")
+        check()
+        body = {"model": "m", "prompt": "ba", "max_tokens": 1}
+        cluster.processes.kill(gateways[0].http.post("/completions", json=body, headers=ada).headers["x-roost-worker"])
+        check()
