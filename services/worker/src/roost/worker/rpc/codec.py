@@ -56,7 +56,9 @@ _POLICIES_FROM_WIRE: Mapping[worker_pb2.ResumePolicy.ValueType, ResumePolicy] = 
 }
 
 
-def forward_request_from_wire(wire: worker_pb2.ForwardRequest, share: TenantShare | None = None, owner: str = "") -> GenerationRequest:
+def forward_request_from_wire(
+    wire: worker_pb2.ForwardRequest, share: TenantShare | None = None, owner: str = "", *, has_had_keys: bool = False
+) -> GenerationRequest:
     """Decode and validate a client's HTTP request that the worker is to forward to the model's server. Raises InvalidField."""
     flat = wire.headers[:]  # a slice is several times faster than iterating
     if len(flat) % 2:
@@ -70,11 +72,16 @@ def forward_request_from_wire(wire: worker_pb2.ForwardRequest, share: TenantShar
         http.tenant_priority = share.priority
     if wire.forwards_priority:
         http.server_priority = wire.envelope.priority if share is None else share.priority
-    return generation_request_from_wire(wire.envelope, http, share, owner)
+    return generation_request_from_wire(wire.envelope, http, share, owner, has_had_keys=has_had_keys)
 
 
 def generation_request_from_wire(
-    wire: worker_pb2.GenerateRequest, http: HttpRequest | None = None, share: TenantShare | None = None, owner: str = ""
+    wire: worker_pb2.GenerateRequest,
+    http: HttpRequest | None = None,
+    share: TenantShare | None = None,
+    owner: str = "",
+    *,
+    has_had_keys: bool = False,
 ) -> GenerationRequest:
     """Decode and validate a gRPC generation request. `share` and `owner` have been verified. Raises InvalidField."""
     return GenerationRequest(
@@ -84,6 +91,7 @@ def generation_request_from_wire(
         priority=wire.priority if share is None else share.priority,
         tenant=None if share is None else share.tenant,
         owner=owner,
+        cluster_has_had_keys=has_had_keys,
         requested_priority=0 if share is None else share.requested_priority,
         max_tokens=wire.max_tokens,
         temperature=wire.temperature,

@@ -72,8 +72,8 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
     ) -> None:
         with self._runtime.count_rejections(request.model, request.decision_id):
             share = self._tenants.resolve(request)
-            generation = generation_request_from_wire(request, None, share, self._tenants.owner(request))
-            generation.cluster_has_had_keys = self._tenants.has_had_keys()
+            owner = self._tenants.owner(request)
+            generation = generation_request_from_wire(request, None, share, owner, has_had_keys=self._tenants.has_had_keys())
             held = self._request_memory.holding(*memory_of(generation))
         parent = request.traceparent
         del request  # free the duplicate of the prompt
@@ -88,8 +88,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         envelope = request.envelope
         with self._runtime.count_rejections(envelope.model, envelope.decision_id):
             share = self._tenants.resolve(envelope)
-            generation = forward_request_from_wire(request, share, self._tenants.owner(envelope))
-            generation.cluster_has_had_keys = self._tenants.has_had_keys()
+            generation = forward_request_from_wire(request, share, self._tenants.owner(envelope), has_had_keys=self._tenants.has_had_keys())
             held = self._request_memory.holding(*memory_of(generation))
         parent = envelope.traceparent
         del request, envelope  # free the duplicate of the body
