@@ -104,6 +104,16 @@ async def test_a_gateway_follows_a_new_leader_while_the_old_one_is_silent_and_ne
     assert (applied, saved(tmp_path)) == ([["ada", "bob"], ["ada"], ["eve"]], ["eve"])
 
 
+async def test_a_follower_without_entries_remembers_that_the_cluster_has_had_keys(following, tmp_path):
+    leader, *_ = following
+    leader.offer("a", 1)
+    leader.offer("a", 2, is_unchanged=True, has_had_keys=True)
+    while (await leader.receipts.get()).serial != leader.serial:
+        pass
+    (restarted := ConfigFollower([], None, tmp_path)).saved()
+    assert restarted.has_had_keys
+
+
 async def test_a_gateway_that_cannot_save_a_revocation_says_so_and_keeps_no_older_copy(following, tmp_path, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -227,7 +227,7 @@ class ConfigFollower:
         return True
 
     def _write(self, snapshot: admin_pb2.ConfigSnapshot, *, is_stale_unsafe: bool) -> None:
-        if not (snapshot.entries or self._save_problem or self._file.exists()):
+        if not (snapshot.entries or snapshot.has_had_keys or self._save_problem or self._file.exists()):
             return
         content = HEADER + snapshot.SerializeToString()
         try:
