@@ -371,13 +371,15 @@ def test_a_rebuilt_first_machine_and_its_members_share_a_gossip_key_that_no_remo
     assert (kept.path / "gossip.keys").read_text() == (backup / "gossip.keys").read_text() != sold.grant.sidecar.gossip_keys
 
 
-def test_only_a_restored_state_folder_drops_its_join_tokens_and_names_its_machines(tmp_path, capsys):
+@pytest.mark.parametrize("place", ["elsewhere", "cluster"])
+def test_only_a_restored_state_folder_drops_its_join_tokens_and_names_its_machines(tmp_path, capsys, place):
     with first_machine_in(tmp_path / "cluster") as first:
         token = first.token()
     with first_machine_in(first.folder.path) as first:
         first.join("sold", "10.0.0.2", token=token)
     assert "sold" not in capsys.readouterr().err
-    with first_machine_in(shutil.copytree(first.folder.path, tmp_path / "backup")) as first:
+    backup = shutil.copytree(first.folder.path, tmp_path / "backup")
+    with first_machine_in(shutil.copytree(backup, tmp_path / place, dirs_exist_ok=True)) as first:
         assert "sold" in capsys.readouterr().err
         with pytest.raises(errors.JoinTokenRevoked):
             first.join("other", "10.0.0.3", token=token)

@@ -60,11 +60,11 @@ class JoinedNode(BaseModel):
 
 
 class NodeRegistry(BaseModel):
-    """The join tokens by ID, and the joined machines by name. `key_inode` is that of the CA's key at the last start, or 0."""
+    """The join tokens by ID, and the joined machines by name. `key_ctime_ns` is that of the CA's key at the last start, or 0."""
 
     tokens: dict[str, StoredJoinToken] = Field(default_factory=dict)
     nodes: dict[str, JoinedNode] = Field(default_factory=dict)
-    key_inode: int = 0
+    key_ctime_ns: int = 0
 
     def add_token(self, token: JoinToken, now: float, ttl_s: float) -> None:
         """Store a join token, and drop those that expired long ago. Raises InvalidField if there are too many tokens."""

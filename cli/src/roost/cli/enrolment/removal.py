@@ -34,9 +34,9 @@ def check_for_restore(folder: StateFolder) -> None:
     A copy of the folder cannot know which join tokens were revoked since, so it accepts none of them.
     """
     _remove_revoked_machines(folder)
-    inode = (folder.path / f"{AUTHORITY}.key").stat().st_ino
+    ctime_ns = (folder.path / f"{AUTHORITY}.key").stat().st_ctime_ns  # Roost never changes this file, and no copy can keep that time
     with folder.registry() as registry:
-        if registry.key_inode not in (0, inode):
+        if registry.key_ctime_ns not in (0, ctime_ns):
             for token in registry.tokens.values():
                 token.is_revoked = True
             folder.audit("state_folder_restored", revoked_token_ids=sorted(registry.tokens))
@@ -44,7 +44,7 @@ def check_for_restore(folder: StateFolder) -> None:
             if registry.nodes:
                 names = ", ".join(truncate_names(sorted(registry.nodes)))
                 print_stderr(f"roost: if you removed one of these machines after the backup, run `roost nodes remove` again: {names}")
-        registry.key_inode = inode
+        registry.key_ctime_ns = ctime_ns
 
 
 def _remove_revoked_machines(folder: StateFolder) -> None:
