@@ -9,6 +9,9 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
+import tomlkit
+from tomlkit.exceptions import ConvertError
+
 from roost.cli.runner import print_stderr
 from roost.cli.subcommands.cluster_entries import time_text
 from roost.client.admin import AdminClient
@@ -44,9 +47,20 @@ async def follow(admin: AdminClient, entry: ConfigEntry, *, is_one_machine: bool
 def former_lines(entry: ConfigEntry) -> Iterator[str]:
     """Yield a paragraph for each of a model's latest changes, with the command that puts back what it has replaced."""
     for change in entry.details.get(FORMER, ()):
-        values = (f"{key}={'' if value is None else json.dumps(value, ensure_ascii=False)}" for key, value in change["settings"].items())
+        values = (f"{key}={_typed(value)}" for key, value in change["settings"].items())
         command = shlex.join(["roost", "models", "set", entry.name, *values])
         yield from ("", f"To undo the change at {time_text(change['at'])} UTC:", f"  {command}")
+
+
+def _typed(value: object) -> str:
+    """Write a value as it follows KEY=. TOML has no null, which only the API can put into a table."""
+    if value is None:
+        return ""
+    try:
+        (holder := tomlkit.array()).append(value)  # within an array, tables are inline
+    except ConvertError:
+        return json.dumps(value, ensure_ascii=False)
+    return holder.as_string()[1:-1]
 
 
 def describe(entry: ConfigEntry, *, is_one_machine: bool) -> Iterator[str]:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from roost.cluster.models.overrides import flattened
 from roost.cluster.values import Table
 from roost.service.versioned_rows import VersionedRows
 
@@ -19,6 +19,18 @@ class Replaced(NamedTuple):
 
     at: float
     settings: dict[str, object]
+
+
+def replaced_values(before: Table, after: Table, prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield each dotted key whose value differs, with the earlier value. A table is given whole if a dotted key could not restore it."""
+    for key in sorted({*before, *after}):
+        old, new = before.get(key, {}), after.get(key, {})
+        if old == new:
+            continue
+        if isinstance(old, dict) and isinstance(new, dict) and key != "variants" and not any("." in each for each in old | new):
+            yield from replaced_values(old, new, f"{prefix}{key}.")
+        else:
+            yield prefix + key, before.get(key)
 
 
 class FormerSettings:
@@ -34,8 +46,7 @@ class FormerSettings:
 
     async def record(self, name: str, before: Table, after: Table) -> None:
         """Record a change of a model's settings."""
-        old, new = dict(flattened(before)), dict(flattened(after))
-        if replaced := {".".join(key): old.get(key) for key in sorted(old | new) if old.get(key) != new.get(key)}:
+        if replaced := dict(replaced_values(before, after)):
             by_model = self._read()
             await self._save(by_model | {name: [Replaced(time.time(), replaced), *by_model.get(name, ())][:KEPT_CHANGES]})
 
