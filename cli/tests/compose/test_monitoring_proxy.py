@@ -89,4 +89,5 @@ async def test_the_doctor_names_the_way_past_the_password(tmp_path: Path, check)
 
 @pytest.mark.parametrize("check", [check_grafana, check_prometheus])
 def test_the_doctor_does_not_print_a_urls_password(check, dead_address: str) -> None:
-    assert "hunter2" not in str(check(f"http://ada:hunter2@{dead_address}", 1, HANG_TIMEOUT_S))
+    for scheme in ("http://", ""):
+        assert "hunter2" not in str(check(f"{scheme}ada:hunter2@{dead_address}", 1, HANG_TIMEOUT_S))

@@ -18,10 +18,8 @@ from roost.service.process.deployment import Deployment, deployment
 GRAFANA_TOKEN_VARIABLE: Final = "GRAFANA_SERVICE_ACCOUNT_TOKEN"  # the variable that Grafana's own tools use  # noqa: S105  # a variable name
 QUERY_ERRORS: Final = (OSError, ValueError, KeyError, TypeError, AttributeError, HTTPException)  # no response, or a malformed one
 BUILD_INFO_METRIC: Final = "roost_build_info"
-_INSIDE_COMPOSE: Final = (
-    "under Compose, run `docker compose exec gateway roost doctor "
-    "--prometheus http://prometheus-proxy:9090 --grafana http://grafana-proxy:3000`"
-)
+_PROXIES: Final = ("http://prometheus-proxy:9090", "http://grafana-proxy:3000")
+_INSIDE_COMPOSE: Final = f"under Compose, run `docker compose exec gateway roost doctor --prometheus {_PROXIES[0]} --grafana {_PROXIES[1]}`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +31,7 @@ class Monitor:
     token: str = ""
 
     def read(self, path: str) -> Any:
-        if urlsplit(self.url).username is not None:  # urllib would look all of it up as a host's name
+        if "@" in self.url:  # urllib would look all of it up as a host's name
             raise ValueError("its URL may not have a user or a password")
         request = Request(self.url.rstrip("/") + path)  # noqa: S310  # the URL comes from the operator
         if self.token:
@@ -58,8 +56,15 @@ def _is_composes_proxy(error: Exception) -> bool:
     return isinstance(error, HTTPError) and 'realm="Roost"' in error.headers.get("WWW-Authenticate", "")
 
 
-def _fix_for(error: Exception) -> str:
-    return _INSIDE_COMPOSE if _is_composes_proxy(error) or deployment() is Deployment.COMPOSE else "give its address as http://HOST:PORT"
+def _shown(url: str) -> str:
+    return without_secrets(url) if "://" in url else url.rpartition("@")[2]
+
+
+def _fix_for(url: str, error: Exception) -> str:
+    is_inside = deployment() is Deployment.COMPOSE
+    if is_inside and url in _PROXIES:
+        return "see whether it runs: docker compose ps"
+    return _INSIDE_COMPOSE if is_inside or _is_composes_proxy(error) else "give its address as http://HOST:PORT"
 
 
 def check_prometheus(url: str, live_workers: int, timeout_s: float) -> list[Finding]:
@@ -71,7 +76,7 @@ def check_prometheus(url: str, live_workers: int, timeout_s: float) -> list[Find
         firing = prometheus.series('ALERTS{alertstate="firing", alertname=~"Roost.+"}')
         return list(check_metrics(prometheus.series(BUILD_INFO_METRIC), [each["alertname"] for each in firing], live_workers))
     except QUERY_ERRORS as error:
-        return [broken(f"cannot query Prometheus at {without_secrets(url)}: {error}", _fix_for(error))]
+        return [broken(f"cannot query Prometheus at {_shown(url)}: {error}", _fix_for(url, error))]
 
 
 def check_grafana(url: str, live_workers: int, timeout_s: float, token: str = "") -> list[Finding]:
@@ -83,13 +88,13 @@ def check_grafana(url: str, live_workers: int, timeout_s: float, token: str = ""
         sources = [each for each in grafana.read("/api/frontend/settings")["datasources"].values() if each["type"] == "prometheus"]
         first = min(sources, key=lambda source: (not source["isDefault"], source["name"].lower()), default=None)
     except QUERY_ERRORS as error:
-        fix = _fix_for(error)
+        fix = _fix_for(url, error)
         if isinstance(error, HTTPError) and error.code in {401, 403} and not _is_composes_proxy(error):
             fix = f"it requires a login: put the token of a service account with Viewer access in {GRAFANA_TOKEN_VARIABLE}"
-        return [broken(f"cannot query Grafana at {without_secrets(url)}: {error}", fix)]
+        return [broken(f"cannot query Grafana at {_shown(url)}: {error}", fix)]
     if first is None:
         fix = "add the one that scrapes the cluster; deploy/grafana/provisioning/datasources has an example"
-        return [broken(f"Grafana at {without_secrets(url)} has no Prometheus data source", fix)]
+        return [broken(f"Grafana at {_shown(url)} has no Prometheus data source", fix)]
     source_name = f"Grafana's data source {first['name']}"
     try:
         running = grafana.series(BUILD_INFO_METRIC, f"/api/datasources/proxy/uid/{quote(first['uid'], safe='')}")
