@@ -142,6 +142,7 @@ def test_an_opened_cluster_takes_its_key_sends_test_traffic_and_is_upgraded(clon
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs an engine whose bridges belong to this machine")
+@pytest.mark.sweep(0)
 def test_a_second_machine_without_an_open_port_joins(clone, tmp_path):
     """The second machine is another project with a network of its own. The host's address in a bridge is the first's in a LAN."""
     first_env, start, second_env, join, check = texts_of("deploy/machines.md", "With Compose")

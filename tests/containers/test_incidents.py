@@ -254,6 +254,7 @@ def the_database_and_the_gateway_fail(stage):
     stage.alert("RoostGatewayDown")
 
 
+@pytest.mark.sweep(0)
 def test_the_panels_agree_with_the_client_and_each_incident_has_its_alert(engine, tmp_path):
     with ExitStack() as stack:
         stage = Stage(tmp_path, stack)

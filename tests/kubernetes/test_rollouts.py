@@ -90,6 +90,7 @@ def calls_of_a_stranger(image):
     return json.loads(succeed(*kubectl, "logs", "stranger").splitlines()[-1])
 
 
+@pytest.mark.sweep(0)
 def test_the_manual_leads_from_a_clone_to_a_first_key_and_lets_no_stranger_in():
     """An import into the node stands in for the push to a registry. It runs first, since it takes most of a small node's CPUs."""
     page = "deploy/kubernetes.md"

@@ -95,6 +95,7 @@ def test_the_openai_example_prints_a_completion(workspace: Workspace) -> None:
     assert SIMULATED_MARKER in workspace.run(sys.executable, str(program))
 
 
+@pytest.mark.sweep(0)
 def test_the_triton_example_prints_a_completion(workspace: Workspace) -> None:
     programs = install(workspace.folder / "triton", "tritonclient[grpc]")
     assert SIMULATED_MARKER in workspace.run(str(programs / "python"), "triton.py")

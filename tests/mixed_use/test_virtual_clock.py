@@ -33,6 +33,7 @@ def test_no_seed_breaks_a_rule(first):
 
 @pytest.mark.sweep(1)
 @pytest.mark.parametrize("seed", [1])
+@pytest.mark.sweep(0)
 def test_a_seed_repeats_exactly(seed):
     assert play(seed, seed) == play(seed, seed)
 

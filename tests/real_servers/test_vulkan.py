@@ -24,6 +24,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.sweep(0)
 async def test_the_preset_answers_from_a_moe_model_with_experts_in_ram_and_within_its_recipe(tmp_path, monkeypatch):
     StandInGpus(tmp_path / "gpus", [40 * MB], vendor="Vulkan").install(monkeypatch)
     monkeypatch.setenv("VK_ICD_FILENAMES", str(DRIVER))
