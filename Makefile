@@ -77,9 +77,6 @@ coverage: $(STAMP) ## run the fast tests with line and branch coverage; fails be
 test-full: $(STAMP) ## run what `make test-long` only samples: every fault, seed and setting, and the costliest tests
 	$(BIN)/pytest $(LONG) $(PYTEST_ARGS) $(ARGS) || [ $$? -eq $(NO_TESTS) ]
 
-.PHONY: theory
-theory: test-full ## the former name of test-full
-
 .PHONY: check
 check: lint ## run lint and the fast tests (several minutes on 2 cores)
 	$(BIN)/pytest $(FAST) $(PYTEST_ARGS)

@@ -8,7 +8,7 @@ lint:
     # Clients call the services Scheduler, Coordinator, Worker and Gossip by these
     # names, and a "Service" suffix would add nothing.
     - SERVICE_SUFFIX
-    # Public imports keep three messages of messages.proto available from the files that once defined them.
+    # Public imports make the messages of its methods available from scheduler.proto.
     - IMPORT_NO_PUBLIC
   ignore:
     - proto/roost/v1/endpoint_picking.proto # names defined by an external protocol

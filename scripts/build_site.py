@@ -43,8 +43,7 @@ def collect_pages(pages: Path) -> None:
     """Copy every Markdown page and its linked files into `pages`, keeping their paths."""
     folders = (each for each in ROOT.iterdir() if each.is_dir() and not each.name.startswith((".", "build", "dist")))
     for page in (*ROOT.glob("*.md"), *(found for folder in folders for found in folder.rglob("*.md"))):
-        if not page.is_symlink():  # docs/reference/metrics.md, for programs that read its tables
-            _write(pages / page.relative_to(ROOT), _copy_linked_files(page, pages))
+        _write(pages / page.relative_to(ROOT), _copy_linked_files(page, pages))
 
 
 def _copy_linked_files(page: Path, pages: Path) -> str:

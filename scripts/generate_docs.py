@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 
 from command_pages import commands_markdown, manual_page
-from moved_pages import MOVED, moved_page
 from prometheus_client import CollectorRegistry
 from prometheus_client.metrics import MetricWrapperBase
 
@@ -147,7 +146,7 @@ def parts() -> dict[str, str]:
 def main() -> int:
     generated = parts()
     stale = []
-    whole_files = {MANUAL: manual_page(), **{DOCS / name: moved_page(DOCS, name) for name in MOVED}}
+    whole_files = {MANUAL: manual_page()}
     for path in sorted({*whole_files, *DOCS.glob("*/*.md")}):
         before = path.read_text() if path.exists() else ""
         after = whole_files.get(path) or PART.sub(lambda found: f"{found[1]}{generated[found['name']]}\n{found[3]}", before)

@@ -1,4 +1,3 @@
-import json
 import socket
 
 import pytest
@@ -17,13 +16,3 @@ def dead_address():
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{held.getsockname()[1]}"
-
-
-@pytest.fixture(params=sorted(path.name for path in FIXTURES.iterdir() if path.is_dir()))
-def release(request):
-    return request.param
-
-
-@pytest.fixture
-def surface(release):
-    return json.loads((FIXTURES / release / "surface.json").read_text())

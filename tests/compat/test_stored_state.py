@@ -22,7 +22,7 @@ from roost.service.auth.api_keys import KeyRing
 from roost.service.catalogue_file import read_catalogue
 from roost.sim.traces import read_trace
 from roost.v1 import admin_pb2, admin_pb2_grpc, records_pb2, worker_pb2
-from roost.worker.model_store import prepare_models
+from roost.worker.model_files.store.model_store import prepare_models
 
 RELEASE = FIXTURES / "d93fb81c"
 ANSWERS = json.loads((RELEASE / "expected/answers.json").read_text())

@@ -179,14 +179,6 @@ def test_every_alert_links_to_a_panel_with_its_section_of_the_manual() -> None:
         )
 
 
-def test_a_panels_id_keeps_its_meaning() -> None:
-    """People embed panels by their ids. The fixture has those of release 0.5.0."""
-    released = json.loads((WORKSPACE / "tests/compat/fixtures/564f949a/panel-ids.json").read_text())
-    for name, titles in released.items():
-        now = {str(panel["id"]): panel["title"] for panel in panels(read(GRAFANA / f"dashboards/{name}.json"))}
-        assert titles.items() <= now.items()
-
-
 def test_the_guide_names_only_panels_that_exist() -> None:
     titles = {each["title"] for path in (*DASHBOARDS, REMEDIES) for each in (read(path), *panels(read(path)))}
     named = set(re.findall(r"\*\*([A-Z].*?)\*\*", (WORKSPACE / "docs/operate/alerts.md").read_text()))

@@ -13,7 +13,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, clean_environment
 
 from roost.cli.exits import ExitCode
-from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, state_pb2, worker_pb2
+from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2, worker_pb2
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("model logs")]
 
@@ -134,7 +134,7 @@ def test_following_continues_across_restarts_of_the_model_and_of_the_worker(clus
 def test_a_worker_without_the_rpc_is_named_and_the_other_logs_are_shown(cluster):
     crash(cluster, "grpc", "both")
     old = grpc.server(ThreadPoolExecutor(1))  # a stand-in that implements nothing
-    report = state_pb2.WorkerLoadReport(node_id="old", address=f"127.0.0.1:{old.add_insecure_port('127.0.0.1:0')}")
+    report = messages_pb2.WorkerLoadReport(node_id="old", address=f"127.0.0.1:{old.add_insecure_port('127.0.0.1:0')}")
     old.start()
     try:
         with grpc.insecure_channel(cluster.address) as channel:

@@ -14,7 +14,6 @@ import tarfile
 import tomllib
 import zipfile
 from fnmatch import fnmatch
-from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -104,10 +103,6 @@ def test_there_is_one_distribution_and_no_package_file_of_the_namespace() -> Non
 def test_every_package_is_marked_as_typed() -> None:
     parts = [part for root in source_roots() for part in root.iterdir() if (part / "__init__.py").exists()]
     assert [part for part in parts if not (part / "py.typed").exists()] == []
-
-
-def test_the_schedulers_driver_still_imports_under_its_released_name() -> None:
-    assert import_module("roost.service.scheduler.shell") is import_module("roost.scheduler.shell")
 
 
 def test_every_extra_that_the_cli_suggests_exists() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from local_cluster import LocalCluster
 
-from roost.v1 import scheduler_pb2, state_pb2
+from roost.v1 import messages_pb2, scheduler_pb2
 
 pytestmark = pytest.mark.slow
 SEED = 20260101
@@ -28,9 +28,9 @@ def test_the_reported_hit_rate_is_what_a_client_counted_on_real_models(make_clus
     models = ["gemma-3-270m", "gemma-3-270m-q4_0", "gemma-3-270m-q2_k", "gemma-3-270m-q8_0"]
     found = Counter(cluster.generate(model)[1].cache_result for model in models * 2 + models[::-1])
     state = cluster.await_state(lambda state: state.cache_hits + state.cold_starts + state.joins == 12)
-    assert found[state_pb2.CACHE_RESULT_COLD_START] >= len(models)
+    assert found[messages_pb2.CACHE_RESULT_COLD_START] >= len(models)
     assert state.total_requests == 12
-    assert state.cache_hit_rate == pytest.approx(found[state_pb2.CACHE_RESULT_HIT] / 12)
+    assert state.cache_hit_rate == pytest.approx(found[messages_pb2.CACHE_RESULT_HIT] / 12)
     evictions = sum(worker.report.cache.evictions for worker in state.workers)
     assert evictions > 0
 
@@ -49,7 +49,7 @@ def test_the_reported_hit_rate_is_what_concurrent_clients_counted(
         responses = list(pool.map(cluster.generate, requested))
     found = Counter(completion.cache_result for _, completion in responses)
     hits, colds, joins = (
-        found[kind] for kind in (state_pb2.CACHE_RESULT_HIT, state_pb2.CACHE_RESULT_COLD_START, state_pb2.CACHE_RESULT_JOIN)
+        found[kind] for kind in (messages_pb2.CACHE_RESULT_HIT, messages_pb2.CACHE_RESULT_COLD_START, messages_pb2.CACHE_RESULT_JOIN)
     )
 
     def agrees(state: scheduler_pb2.GetClusterStateResponse) -> bool:

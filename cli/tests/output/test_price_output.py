@@ -8,7 +8,7 @@ from rich.console import Console
 from roost.cli.subcommands.explain import describe_decision, price_table
 from roost.client.explain import explained_from_wire
 from roost.placement.decision import Cost
-from roost.v1 import scheduler_pb2, state_pb2
+from roost.v1 import messages_pb2, scheduler_pb2
 
 
 def rows_of(*workers):
@@ -39,7 +39,7 @@ def test_the_first_use_of_an_external_server_is_not_called_a_cold_start():
         record = scheduler_pb2.DecisionRecord(
             response={"worker_id": "a", "action": "ACTION_COLD_START"},
             considered=[{"worker_id": "a", "tier": tier}],
-            outcome=state_pb2.CACHE_RESULT_COLD_START,
+            outcome=messages_pb2.CACHE_RESULT_COLD_START,
         )
         return describe_decision(explained_from_wire(record), 1, 1).lower()
 

@@ -6,11 +6,11 @@ import asyncio
 
 from roost.client.codec import ModelListDecoder
 from roost.service.process.slices import SLICE_ITEMS
-from roost.v1 import scheduler_pb2, state_pb2
+from roost.v1 import messages_pb2, scheduler_pb2
 
 
 def view(name: str, size_bytes: int = 1, *ready_on: str) -> scheduler_pb2.ModelView:
-    return scheduler_pb2.ModelView(model=state_pb2.CatalogueModel(name=name, size_bytes=size_bytes), ready_on=ready_on)
+    return scheduler_pb2.ModelView(model=messages_pb2.CatalogueModel(name=name, size_bytes=size_bytes), ready_on=ready_on)
 
 
 async def test_a_list_shows_every_change_since_the_last() -> None:

@@ -33,7 +33,7 @@ from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token
 from roost.service.telemetry.exposition import MetricsEndpoint, serve_metrics
-from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2
+from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2
 
 MODELS = ("llama-3.1-8b", "gemma-3-27b", "mistral-small", "qwen3-14b")
 
@@ -44,15 +44,15 @@ def console_of(cluster: Cluster) -> str:
     return f"http://127.0.0.1:{cluster.running.metrics_port}/console/"
 
 
-def holds(name: str, *, running: int = 0, queued: int = 0, pinned: bool = False, loading: bool = False) -> state_pb2.ModelStatus:
-    phase = state_pb2.MODEL_PHASE_LOADING if loading else state_pb2.MODEL_PHASE_READY
-    return state_pb2.ModelStatus(name=name, phase=phase, size_bytes=100, in_flight=running, queued=queued, pinned=pinned)
+def holds(name: str, *, running: int = 0, queued: int = 0, pinned: bool = False, loading: bool = False) -> messages_pb2.ModelStatus:
+    phase = messages_pb2.MODEL_PHASE_LOADING if loading else messages_pb2.MODEL_PHASE_READY
+    return messages_pb2.ModelStatus(name=name, phase=phase, size_bytes=100, in_flight=running, queued=queued, pinned=pinned)
 
 
-async def send_report(cluster: Cluster, node_id: str, *models: state_pb2.ModelStatus, **fields: object) -> None:
+async def send_report(cluster: Cluster, node_id: str, *models: messages_pb2.ModelStatus, **fields: object) -> None:
     """Send one report of a worker with 4 slots."""
     running, queued = sum(model.in_flight for model in models), sum(model.queued for model in models)
-    wire = state_pb2.WorkerLoadReport(
+    wire = messages_pb2.WorkerLoadReport(
         node_id=node_id, address="127.0.0.1:1", models=models, slots=4, busy_slots=running, queue_depth=queued,
         catalogue=catalogue(*MODELS), memory_capacity_bytes=1000, memory_used_bytes=230 * len(models), **fields,  # type: ignore[arg-type]
     )  # fmt: skip

@@ -18,7 +18,7 @@ from hang_timeout import HANG_TIMEOUT_S
 
 from roost.coordinator.settings import CoordinatorSettings
 from roost.service.settings import BadSettings, parse_settings
-from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc, state_pb2
+from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2, scheduler_pb2, scheduler_pb2_grpc
 
 FREE = ("--port", "0", "--metrics-port", "0")
 slow = pytest.mark.slow
@@ -56,7 +56,7 @@ def rejected(*arguments: str, **settings: str) -> str:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_stops_it_gracefully_while_a_worker_is_connected(number: signal.Signals) -> None:
     with started() as (process, port), grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
-        report = state_pb2.WorkerLoadReport(node_id="worker-1", epoch=1, sequence=1)
+        report = messages_pb2.WorkerLoadReport(node_id="worker-1", epoch=1, sequence=1)
         stream = coordinator_pb2_grpc.CoordinatorStub(channel).Connect(
             iter([coordinator_pb2.ConnectRequest(report=report)]), timeout=HANG_TIMEOUT_S
         )

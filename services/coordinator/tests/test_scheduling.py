@@ -19,7 +19,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from roost.placement.explain.records import RECENT_COUNT
 from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.replay import verify
-from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2
+from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2
 
 StreamCall = aio.StreamStreamCall[scheduler_pb2.ScheduleStreamRequest, scheduler_pb2.ScheduleStreamResponse]
 
@@ -49,16 +49,16 @@ async def test_a_decision_is_explained_with_its_candidates_and_its_outcome() -> 
         ).records
         assert (record.response, record.request.priority, record.HasField("refusal")) == (decision, 3, False)
         [considered] = record.considered
-        assert (considered.worker_id, considered.phase, considered.slots) == ("worker-1", state_pb2.MODEL_PHASE_READY, 4)
+        assert (considered.worker_id, considered.phase, considered.slots) == ("worker-1", messages_pb2.MODEL_PHASE_READY, 4)
         assert considered.HasField("cost")
-        assert record.outcome == state_pb2.CACHE_RESULT_UNSPECIFIED
-        outcome = state_pb2.DecisionOutcome(decision_id=decision.decision_id, cache_result=state_pb2.CACHE_RESULT_HIT)
+        assert record.outcome == messages_pb2.CACHE_RESULT_UNSPECIFIED
+        outcome = messages_pb2.DecisionOutcome(decision_id=decision.decision_id, cache_result=messages_pb2.CACHE_RESULT_HIT)
         await worker.report(ready=["sim-a"], outcomes=[outcome])
         await cluster.await_state(lambda state: state.cache_hits == 1)
         [record] = (
             await cluster.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(request_id="mine"), timeout=HANG_TIMEOUT_S)
         ).records
-        assert record.outcome == state_pb2.CACHE_RESULT_HIT
+        assert record.outcome == messages_pb2.CACHE_RESULT_HIT
         assert record.settled_after_s > 0
 
 
@@ -131,7 +131,7 @@ async def test_explain_without_an_id_lists_the_latest_requests() -> None:
 async def test_a_worker_on_which_a_model_fails_is_skipped_and_the_reason_is_reported() -> None:
     async with running_cluster(policy="affinity") as cluster, cluster.worker("bad") as bad, cluster.worker("good") as good:
         await good.report(queue_depth=9)
-        await bad.report(failing=[state_pb2.FailingModel(name="sim-a", failed_loads=1, why="no such file")])
+        await bad.report(failing=[messages_pb2.FailingModel(name="sim-a", failed_loads=1, why="no such file")])
         state = await cluster.await_state(lambda state: any(model.passed_over for model in state.models))
         (failing,) = [model for model in state.models if model.passed_over]
         assert (failing.model.name, failing.passed_over[0].worker_id) == ("sim-a", "bad")
@@ -143,7 +143,7 @@ async def test_a_worker_on_which_a_model_fails_is_skipped_and_the_reason_is_repo
             await cluster.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(request_id="mine"), timeout=HANG_TIMEOUT_S)
         ).records
         assert [(each.worker_id, each.why) for each in record.passed_over] == [("bad", why)]
-        await bad.report(failing=[state_pb2.FailingModel(name="sim-a", failed_loads=9, why="no such file")])
+        await bad.report(failing=[messages_pb2.FailingModel(name="sim-a", failed_loads=9, why="no such file")])
         await cluster.await_state(lambda state: any(each.retry_in_s > 9 for model in state.models for each in model.passed_over))
         with pytest.raises(grpc.aio.AioRpcError) as rejected:
             await cluster.schedule("sim-a", excluded_workers=["good"], allow_queueing=True)
@@ -264,7 +264,7 @@ async def test_a_queued_request_is_assigned_when_a_worker_joins_and_others_overt
 
 
 def simple_report(node_id: str, model: str) -> coordinator_pb2.ReportLoadRequest:
-    return coordinator_pb2.ReportLoadRequest(report=state_pb2.WorkerLoadReport(node_id=node_id, loaded_models=[model]))
+    return coordinator_pb2.ReportLoadRequest(report=messages_pb2.WorkerLoadReport(node_id=node_id, loaded_models=[model]))
 
 
 async def test_a_queued_call_is_assigned_when_a_drained_worker_resumes() -> None:

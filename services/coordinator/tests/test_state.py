@@ -9,7 +9,7 @@ import pytest
 from coordinator_peers import liveness, refusal, report, running_cluster
 from hang_timeout import HANG_TIMEOUT_S
 
-from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2
+from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2
 
 
 async def test_the_totals_count_live_workers_and_all_decisions() -> None:
@@ -22,7 +22,7 @@ async def test_the_totals_count_live_workers_and_all_decisions() -> None:
         three.break_stream()
         await cluster.await_liveness("three", "SUSPECT")
         hit, cold = await cluster.schedule("sim-a"), await cluster.schedule("sim-b")
-        outcome = state_pb2.DecisionOutcome(decision_id=cold.decision_id, cache_result=state_pb2.CACHE_RESULT_JOIN)
+        outcome = messages_pb2.DecisionOutcome(decision_id=cold.decision_id, cache_result=messages_pb2.CACHE_RESULT_JOIN)
         await two.report(queue_depth=2, gpu_utilization=0.25, outcomes=[outcome])
         state = await cluster.await_state(lambda state: state.joins == 1)
         assert hit.action == scheduler_pb2.ACTION_SERVE

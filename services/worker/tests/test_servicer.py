@@ -17,7 +17,7 @@ from worker_world import BESIDE, responses_of, serving, settings_for
 from roost.cluster.errors import NoCapacity
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
 from roost.service.errors import from_rpc_error
-from roost.v1 import state_pb2, worker_pb2, worker_pb2_grpc
+from roost.v1 import messages_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.app import RunningWorker
 
 MODELS = "".join(
@@ -88,11 +88,11 @@ async def test_a_generation_is_accepted_streamed_without_gaps_and_completed(
     accepted, *tokens, completion = await events_of(served[1], max_tokens=3)
     assert accepted.accepted.worker_id == "worker-1"
     assert accepted.accepted.request_id
-    assert accepted.accepted.cache_result == state_pb2.CACHE_RESULT_COLD_START
+    assert accepted.accepted.cache_result == messages_pb2.CACHE_RESULT_COLD_START
     assert [(event.token.index, event.token.text) for event in tokens] == [(0, " 0"), (1, " 1"), (2, " 2")]
     assert completion.completion.finish_reason == worker_pb2.FINISH_REASON_LENGTH
     assert completion.completion.usage == worker_pb2.Usage(prompt_tokens=2, completion_tokens=3)
-    assert completion.completion.cache_result == state_pb2.CACHE_RESULT_COLD_START
+    assert completion.completion.cache_result == messages_pb2.CACHE_RESULT_COLD_START
     assert completion.completion.timings.load_s > 0
 
 
@@ -215,13 +215,13 @@ async def test_a_deadline_that_passes_while_queued_frees_the_place(
 async def test_models_are_loaded_listed_and_unloaded(served: tuple[RunningWorker, worker_pb2_grpc.WorkerAsyncStub]) -> None:
     stub = served[1]
     loaded = await stub.LoadModel(worker_pb2.WorkerLoadModelRequest(model="a", pin=True))
-    assert loaded.cache_result == state_pb2.CACHE_RESULT_COLD_START
+    assert loaded.cache_result == messages_pb2.CACHE_RESULT_COLD_START
     again = await stub.LoadModel(worker_pb2.WorkerLoadModelRequest(model="a"))
-    assert (again.cache_result, again.elapsed_s) == (state_pb2.CACHE_RESULT_HIT, 0.0)
+    assert (again.cache_result, again.elapsed_s) == (messages_pb2.CACHE_RESULT_HIT, 0.0)
     listed = await stub.ListModels(worker_pb2.ListModelsRequest())
     assert [(model.name, model.simulated) for model in listed.catalogue] == [("a", True), ("b", True), ("big", True)]
     assert all(model.load_time_s > 0 for model in listed.catalogue)
-    assert [(model.name, model.phase, model.pinned) for model in listed.resident] == [("a", state_pb2.MODEL_PHASE_READY, True)]
+    assert [(model.name, model.phase, model.pinned) for model in listed.resident] == [("a", messages_pb2.MODEL_PHASE_READY, True)]
     assert (await stub.GetState(worker_pb2.GetStateRequest())).fingerprints == {"a": "engine=steered;model=a"}
     assert (await stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model="a"))).was_resident
     assert not (await stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model="a"))).was_resident
@@ -239,7 +239,7 @@ async def test_get_state_returns_the_same_report_as_a_coordinator_gets(
     assert list(report.loaded_models) == ["a"]
     assert (report.slots, report.memory_capacity_bytes, report.memory_used_bytes) == (1, 100_000_000, 40_000_000)
     assert report.queue_depth == sum(report.queue_by_priority)
-    assert report.gpu_source == state_pb2.GPU_SOURCE_BUSY_SLOTS
+    assert report.gpu_source == messages_pb2.GPU_SOURCE_BUSY_SLOTS
     assert report.gpu_utilization == report.busy_slots / report.slots
     assert (report.cache.cold_starts + report.cache.joins + report.cache.hits, report.cache.loads) == (2, 1)
     assert report.timings[0].name == "a"

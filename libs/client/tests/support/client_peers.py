@@ -15,7 +15,7 @@ from roost.cluster.errors import NoWorkers, RoostError, UnknownModel
 from roost.service.errors import status_of, to_refusal, to_rpc_status, to_trailers
 from roost.service.rpc.server_tls import server_credentials
 from roost.service.tls import TlsFiles
-from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2, worker_pb2
+from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2, worker_pb2
 from roost.v1.coordinator_pb2_grpc import CoordinatorServicer, add_CoordinatorServicer_to_server
 from roost.v1.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server
 from roost.v1.worker_pb2_grpc import WorkerServicer, add_WorkerServicer_to_server
@@ -106,7 +106,7 @@ class StandInWorker(UnimplementedRpcs, WorkerServicer):
             accepted=worker_pb2.GenerationAccepted(
                 request_id=request.request_id,
                 worker_id=self.name,
-                cache_result=state_pb2.CACHE_RESULT_HIT,
+                cache_result=messages_pb2.CACHE_RESULT_HIT,
                 queue_position=2,
                 seed=script.seed,
                 fingerprint=script.fingerprint,
@@ -150,7 +150,7 @@ def completion(tokens: int, request: worker_pb2.GenerateRequest) -> worker_pb2.C
         finish_reason=worker_pb2.FINISH_REASON_LENGTH,
         usage=worker_pb2.Usage(prompt_tokens=4, completion_tokens=tokens),
         timings=worker_pb2.Timings(queued_s=0.25, load_s=0.5, prefill_s=0.125, decode_s=1.0),
-        cache_result=state_pb2.CACHE_RESULT_HIT,
+        cache_result=messages_pb2.CACHE_RESULT_HIT,
         resumes=request.generated.resumes + 1 if request.HasField("generated") else 0,
         exactness=worker_pb2.EXACTNESS_EXACT,
     )
@@ -254,7 +254,7 @@ class StandInScheduler(UnimplementedRpcs, SchedulerServicer, CoordinatorServicer
             average_gpu_utilization=0.5,
             workers=[
                 scheduler_pb2.WorkerView(
-                    report=state_pb2.WorkerLoadReport(
+                    report=messages_pb2.WorkerLoadReport(
                         node_id="worker-1", loaded_models=["llama-7b"], address="127.0.0.1:8001", slots=4, epoch=7, sequence=1
                     ),
                     liveness=scheduler_pb2.LIVENESS_SUSPECT,
@@ -262,18 +262,18 @@ class StandInScheduler(UnimplementedRpcs, SchedulerServicer, CoordinatorServicer
                 ),
                 *(
                     scheduler_pb2.WorkerView(
-                        report=state_pb2.WorkerLoadReport(node_id=name, http_address=address), liveness=scheduler_pb2.LIVENESS_LIVE
+                        report=messages_pb2.WorkerLoadReport(node_id=name, http_address=address), liveness=scheduler_pb2.LIVENESS_LIVE
                     )
                     for name, address in self.http_addresses.items()
                 ),
             ],
             models=[
                 scheduler_pb2.ModelView(
-                    model=state_pb2.CatalogueModel(name="llama-7b", engine="simulated", size_bytes=13_480_000_000, simulated=True),
+                    model=messages_pb2.CatalogueModel(name="llama-7b", engine="simulated", size_bytes=13_480_000_000, simulated=True),
                     ready_on=["worker-1"],
                 ),
                 scheduler_pb2.ModelView(
-                    model=state_pb2.CatalogueModel(name="tiny", engine="llamacpp", size_bytes=500_000, aliases=["small"])
+                    model=messages_pb2.CatalogueModel(name="tiny", engine="llamacpp", size_bytes=500_000, aliases=["small"])
                 ),
             ],
             policy="weighted-score",

@@ -18,17 +18,17 @@ from hang_timeout import HANG_TIMEOUT_S
 
 from roost.coordinator.app import RunningCoordinator, coordinator
 from roost.coordinator.settings import CoordinatorSettings
-from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc, state_pb2
+from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2, scheduler_pb2, scheduler_pb2_grpc
 
 State = scheduler_pb2.GetClusterStateResponse
 ConnectCall = aio.StreamStreamCall[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse]
 
 
-def catalogue(*names: str, **sizes: int) -> state_pb2.Catalogue:
+def catalogue(*names: str, **sizes: int) -> messages_pb2.Catalogue:
     """Build simulated models: `names` of 100 bytes each, and `sizes` as given."""
     by_name = {**dict.fromkeys(names, 100), **sizes}
-    return state_pb2.Catalogue(
-        models=[state_pb2.CatalogueModel(name=name, engine="simulated", size_bytes=size) for name, size in sorted(by_name.items())]
+    return messages_pb2.Catalogue(
+        models=[messages_pb2.CatalogueModel(name=name, engine="simulated", size_bytes=size) for name, size in sorted(by_name.items())]
     )
 
 
@@ -40,13 +40,15 @@ def report(
     loading: Iterable[str] = (),
     pinned: Iterable[str] = (),
     **fields: object,
-) -> state_pb2.WorkerLoadReport:
+) -> messages_pb2.WorkerLoadReport:
     """Build a full report of a worker with 1,000 bytes of memory and `in_flight` requests per ready model. `fields` are proto fields."""
-    models = [state_pb2.ModelStatus(name=name, phase=state_pb2.MODEL_PHASE_READY, size_bytes=100, in_flight=in_flight) for name in ready]
-    models += [state_pb2.ModelStatus(name=name, phase=state_pb2.MODEL_PHASE_READY, size_bytes=100, pinned=True) for name in pinned]
-    models += [state_pb2.ModelStatus(name=name, phase=state_pb2.MODEL_PHASE_LOADING, size_bytes=100) for name in loading]
+    models = [
+        messages_pb2.ModelStatus(name=name, phase=messages_pb2.MODEL_PHASE_READY, size_bytes=100, in_flight=in_flight) for name in ready
+    ]
+    models += [messages_pb2.ModelStatus(name=name, phase=messages_pb2.MODEL_PHASE_READY, size_bytes=100, pinned=True) for name in pinned]
+    models += [messages_pb2.ModelStatus(name=name, phase=messages_pb2.MODEL_PHASE_LOADING, size_bytes=100) for name in loading]
     defaults: dict[str, object] = {"address": f"127.0.0.1:{8000 + len(node_id)}", "slots": 4, "memory_capacity_bytes": 1000}
-    return state_pb2.WorkerLoadReport(node_id=node_id, loaded_models=list(ready), models=models, **{**defaults, **fields})  # type: ignore[arg-type]
+    return messages_pb2.WorkerLoadReport(node_id=node_id, loaded_models=list(ready), models=models, **{**defaults, **fields})  # type: ignore[arg-type]
 
 
 class FakeWorker:

@@ -18,7 +18,7 @@ from roost.gossip.app import RunningSidecar, sidecar
 from roost.gossip.settings import GossipSettings
 from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
-from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, gossip_pb2, gossip_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc, state_pb2
+from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, gossip_pb2, gossip_pb2_grpc, messages_pb2, scheduler_pb2, scheduler_pb2_grpc
 
 State = scheduler_pb2.GetClusterStateResponse
 Members = gossip_pb2.GetMembersResponse
@@ -26,15 +26,15 @@ Members = gossip_pb2.GetMembersResponse
 
 def report(
     node_id: str, *, ready: Iterable[str] = (), queued: int = 0, pinned: Iterable[str] = (), models: Iterable[str] = (), **fields: object
-) -> state_pb2.WorkerLoadReport:
+) -> messages_pb2.WorkerLoadReport:
     """Build a full report of a worker with 1,000 bytes of memory, `queued` requests per ready model, and the catalogue `models`."""
-    resident = [state_pb2.ModelStatus(name=name, phase=state_pb2.MODEL_PHASE_READY, size_bytes=100, queued=queued) for name in ready]
-    resident += [state_pb2.ModelStatus(name=name, phase=state_pb2.MODEL_PHASE_READY, size_bytes=100, pinned=True) for name in pinned]
+    resident = [messages_pb2.ModelStatus(name=name, phase=messages_pb2.MODEL_PHASE_READY, size_bytes=100, queued=queued) for name in ready]
+    resident += [messages_pb2.ModelStatus(name=name, phase=messages_pb2.MODEL_PHASE_READY, size_bytes=100, pinned=True) for name in pinned]
     defaults: dict[str, object] = {"address": "127.0.0.1:8001", "slots": 4, "memory_capacity_bytes": 1000}
-    made = state_pb2.WorkerLoadReport(node_id=node_id, models=resident, **{**defaults, **fields})  # type: ignore[arg-type]
+    made = messages_pb2.WorkerLoadReport(node_id=node_id, models=resident, **{**defaults, **fields})  # type: ignore[arg-type]
     if models:
-        entries = [state_pb2.CatalogueModel(name=name, engine="simulated", size_bytes=100) for name in sorted(models)]
-        made.catalogue.CopyFrom(state_pb2.Catalogue(models=entries))
+        entries = [messages_pb2.CatalogueModel(name=name, engine="simulated", size_bytes=100) for name in sorted(models)]
+        made.catalogue.CopyFrom(messages_pb2.Catalogue(models=entries))
     return made
 
 

@@ -23,7 +23,7 @@ from roost.scheduler.admin.streams import CommandIds
 from roost.service.errors import from_rpc_error
 from roost.service.process.startup import CannotStart
 from roost.service.tls import TlsFiles
-from roost.v1 import coordinator_pb2, gossip_pb2, scheduler_pb2, state_pb2
+from roost.v1 import coordinator_pb2, gossip_pb2, messages_pb2, scheduler_pb2
 
 from .sidecars import Member, cluster, liveness, ready_on, running
 
@@ -199,8 +199,10 @@ async def test_a_decision_is_explained_with_what_the_worker_has_reported_to_anot
     async with cluster(2) as (one, other), other.worker() as worker:
         await one.await_live("worker-2")
         decision = await one.schedule(request_id="r")
-        use = state_pb2.PromptCacheUse(prompt_tokens=900, cached_tokens=20, miss=state_pb2.PromptCacheMiss(reason="changed", tokens=800))
-        outcome = {"decision_id": decision.decision_id, "cache_result": state_pb2.CACHE_RESULT_COLD_START}
+        use = messages_pb2.PromptCacheUse(
+            prompt_tokens=900, cached_tokens=20, miss=messages_pb2.PromptCacheMiss(reason="changed", tokens=800)
+        )
+        outcome = {"decision_id": decision.decision_id, "cache_result": messages_pb2.CACHE_RESULT_COLD_START}
         await worker.report(ready=["sim-a"], outcomes=[outcome, outcome | {"prompt_cache": use}])
         await other.await_state(lambda state: bool(ready_on(state, "sim-a")))
         explained = await one.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(request_id="r"), timeout=HANG_TIMEOUT_S)

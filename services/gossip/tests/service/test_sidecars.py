@@ -18,7 +18,7 @@ from roost.gossip.settings import GossipSettings
 from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.replay import verify
 from roost.service.process.startup import PortTaken
-from roost.v1 import gossip_pb2, scheduler_pb2, state_pb2
+from roost.v1 import gossip_pb2, messages_pb2, scheduler_pb2
 
 from .sidecars import FakeWorker, cluster, live, liveness, ready_on, running
 
@@ -39,7 +39,7 @@ async def test_a_workers_report_reaches_every_sidecars_scheduler() -> None:
 
 async def test_every_sidecar_counts_the_cache_results_of_all_workers() -> None:
     """A decision may go to any worker, and only that worker's sidecar receives the outcome directly."""
-    counted = (state_pb2.CacheCounters(hits=3, cold_starts=1), state_pb2.CacheCounters(hits=1, cold_starts=1, joins=2))
+    counted = (messages_pb2.CacheCounters(hits=3, cold_starts=1), messages_pb2.CacheCounters(hits=1, cold_starts=1, joins=2))
     async with cluster(2) as members, members[0].worker(ready=["sim-a"], cache=counted[0]), members[1].worker(cache=counted[1]):
         await members[0].schedule("sim-a")
         for member in members:
@@ -59,8 +59,8 @@ async def test_a_dry_run_at_a_sidecar_leaves_nothing_behind() -> None:
 
 
 async def test_a_view_of_another_sidecars_worker_has_everything_that_placement_needs() -> None:
-    busy = {"queue_depth": 3, "busy_slots": 2, "gpu_utilization": 0.5, "gpu_source": state_pb2.GPU_SOURCE_NVML, "epoch": 7}
-    timings = [state_pb2.ModelTiming(name="sim-a", service_time_s=0.5, load_time_s=2.0)]
+    busy = {"queue_depth": 3, "busy_slots": 2, "gpu_utilization": 0.5, "gpu_source": messages_pb2.GPU_SOURCE_NVML, "epoch": 7}
+    timings = [messages_pb2.ModelTiming(name="sim-a", service_time_s=0.5, load_time_s=2.0)]
     async with cluster(2) as (one, other), one.worker(epoch=7) as worker:
         await worker.report(ready=["sim-a"], timings=timings, **{key: value for key, value in busy.items() if key != "epoch"})
         state = await other.await_state(lambda state: any(view.report.queue_depth == 3 and view.report.models for view in state.workers))
@@ -68,7 +68,7 @@ async def test_a_view_of_another_sidecars_worker_has_everything_that_placement_n
         seen = view.report
         assert (seen.queue_depth, seen.busy_slots, seen.gpu_utilization, seen.gpu_source, seen.epoch) == tuple(busy.values())
         assert (seen.address, seen.slots, seen.memory_capacity_bytes) == ("127.0.0.1:8001", 4, 1000)
-        assert [(model.name, model.phase, model.size_bytes) for model in seen.models] == [("sim-a", state_pb2.MODEL_PHASE_READY, 100)]
+        assert [(model.name, model.phase, model.size_bytes) for model in seen.models] == [("sim-a", messages_pb2.MODEL_PHASE_READY, 100)]
         assert list(seen.timings) == timings
         names = {model.model.name for model in state.models}
         assert {"sim-a", "sim-b"} <= names
@@ -201,7 +201,7 @@ async def rejected_with(worker: FakeWorker) -> tuple[grpc.StatusCode, str]:
 async def test_a_sidecar_takes_the_reports_of_its_own_worker_only() -> None:
     async with running("worker-1") as member:
         call = member.gossip.Publish(timeout=HANG_TIMEOUT_S)
-        await call.write(gossip_pb2.PublishRequest(report=state_pb2.WorkerLoadReport(node_id="worker-9")))
+        await call.write(gossip_pb2.PublishRequest(report=messages_pb2.WorkerLoadReport(node_id="worker-9")))
         with contextlib.suppress(aio.AioRpcError):
             await call.read()
         assert await call.code() is grpc.StatusCode.INVALID_ARGUMENT

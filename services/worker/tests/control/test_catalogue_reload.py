@@ -13,7 +13,7 @@ from steered_engine import SteeredEngine
 from tiny_coordinator import TinyCoordinator, listening
 from worker_world import serving, settings_for
 
-from roost.v1 import state_pb2, worker_pb2
+from roost.v1 import messages_pb2, worker_pb2
 
 
 def entry(name: str, size: str = "40MB") -> str:
@@ -30,7 +30,7 @@ def models(tmp_path: Path) -> Path:
     return write(tmp_path / "models.toml", entry("a") + entry("b"))
 
 
-def names(report: state_pb2.WorkerLoadReport) -> list[str]:
+def names(report: messages_pb2.WorkerLoadReport) -> list[str]:
     return [model.name for model in report.catalogue.models]
 
 

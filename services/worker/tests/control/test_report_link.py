@@ -17,7 +17,7 @@ from worker_world import responses_of, serving, settings_for
 
 from roost.service.codec.report_deltas import ReportReader
 from roost.service.process.slices import SLICE_ITEMS
-from roost.v1 import coordinator_pb2, state_pb2, worker_pb2, worker_pb2_grpc
+from roost.v1 import coordinator_pb2, messages_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.app import worker
 
 MODELS = "".join(f'[models.{name}]\nengine = "simulated"\nsource = "published"\nsize = "40MB"\n' for name in ("a", "b"))
@@ -177,7 +177,7 @@ async def test_a_loading_model_is_reported_with_the_time_it_is_expected_to_take(
         call = stub.Generate(request(), timeout=HANG_TIMEOUT_S)
         report = await peer.until_reported(lambda report: bool(report.models))
         (status,) = report.models
-        assert (status.name, status.phase, status.queued) == ("a", state_pb2.MODEL_PHASE_LOADING, 1)
+        assert (status.name, status.phase, status.queued) == ("a", messages_pb2.MODEL_PHASE_LOADING, 1)
         assert 0 < status.ready_in_s <= 40 / 250
         assert report.queue_depth == 1
         assert report.queue_by_priority[0] == 1

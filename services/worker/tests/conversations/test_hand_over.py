@@ -17,7 +17,7 @@ from unique_ports import free_port
 
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.telemetry.metrics import ServiceMetrics
-from roost.v1 import state_pb2, worker_pb2_grpc
+from roost.v1 import messages_pb2, worker_pb2_grpc
 from roost.worker.conversations import files, store, transfer
 from roost.worker.conversations.matching import Conversation, Owner
 from roost.worker.core.reporting.copy_rate import CopyRate
@@ -64,7 +64,7 @@ async def test_conversations_are_handed_over(tmp_path, monkeypatch, front, budge
         peers = {}
         for heir, budget in zip(heirs, budgets, strict=True):
             port = free_port()
-            peers[f"w{port}"] = state_pb2.WorkerLoadReport(address=f"127.0.0.1:{port}")
+            peers[f"w{port}"] = messages_pb2.WorkerLoadReport(address=f"127.0.0.1:{port}")
             if budget is not GONE:
                 services = [ServiceBinding("roost.v1.Worker", Heir(heir).add_to)]
                 metrics = ServiceMetrics("worker", CollectorRegistry()).grpc

@@ -13,7 +13,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from worker_world import World, world
 
 from roost.cluster.errors import HandedOver, NoCapacity, ReaderStalled, StaleAttempt
-from roost.v1 import state_pb2, worker_pb2
+from roost.v1 import messages_pb2, worker_pb2
 from roost.worker.control.restarts.drain import finish_requests
 from roost.worker.engines.interface import ResumePolicy
 from roost.worker.execution.kv_transfer import KvTransfer
@@ -287,7 +287,7 @@ async def test_a_draining_worker_finishes_a_tool_call_instead_of_migrating_it():
 async def test_a_stopping_worker_waits_for_an_answer_that_cannot_move(delta, peer, moves):
     async def list_peers():
         asked.set()
-        return {"worker-2": state_pb2.WorkerLoadReport(**peer)}
+        return {"worker-2": messages_pb2.WorkerLoadReport(**peer)}
 
     asked = asyncio.Event()
     async with post() as here:

@@ -12,14 +12,14 @@ from hang_timeout import HANG_TIMEOUT_S
 
 from roost.cluster.errors import WorkerSuperseded
 from roost.service.errors import to_rpc_status, to_trailers
-from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc, state_pb2
+from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2, scheduler_pb2, scheduler_pb2_grpc
 
 
 @dataclass
 class Stream:
     """The coordinator's end of one worker stream."""
 
-    reports: list[state_pb2.WorkerLoadReport] = field(default_factory=list)
+    reports: list[messages_pb2.WorkerLoadReport] = field(default_factory=list)
     results: list[coordinator_pb2.CommandResult] = field(default_factory=list)
     commands: asyncio.Queue[coordinator_pb2.Command | None] = field(default_factory=asyncio.Queue)
     is_over: bool = False
@@ -80,7 +80,7 @@ class TinyCoordinator(coordinator_pb2_grpc.CoordinatorServicer):
                 self._changed.clear()
                 await self._changed.wait()
 
-    async def until_reported(self, holds: Callable[[state_pb2.WorkerLoadReport], bool]) -> state_pb2.WorkerLoadReport:
+    async def until_reported(self, holds: Callable[[messages_pb2.WorkerLoadReport], bool]) -> messages_pb2.WorkerLoadReport:
         """Wait until the latest report meets the condition, and return it."""
         await self.until(lambda: bool(self.streams) and bool(self.streams[-1].reports) and holds(self.streams[-1].reports[-1]))
         return self.streams[-1].reports[-1]

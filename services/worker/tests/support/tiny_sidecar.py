@@ -9,14 +9,14 @@ from contextlib import asynccontextmanager
 import grpc
 from hang_timeout import HANG_TIMEOUT_S
 
-from roost.v1 import coordinator_pb2, gossip_pb2, gossip_pb2_grpc, state_pb2
+from roost.v1 import coordinator_pb2, gossip_pb2, gossip_pb2_grpc, messages_pb2
 
 
 class TinySidecar(gossip_pb2_grpc.GossipServicer):
     """Collects `reports` and `results` from all streams. `is_ended` is set once a worker has closed its stream."""
 
     def __init__(self) -> None:
-        self.reports: list[state_pb2.WorkerLoadReport] = []
+        self.reports: list[messages_pb2.WorkerLoadReport] = []
         self.results: list[coordinator_pb2.CommandResult] = []
         self.is_ended = False
         self.takes_changes = False
@@ -63,7 +63,7 @@ class TinySidecar(gossip_pb2_grpc.GossipServicer):
                 self._changed.clear()
                 await self._changed.wait()
 
-    async def until_reported(self, holds: Callable[[state_pb2.WorkerLoadReport], bool]) -> None:
+    async def until_reported(self, holds: Callable[[messages_pb2.WorkerLoadReport], bool]) -> None:
         """Wait until the latest report meets the condition."""
         await self.until(lambda: bool(self.reports) and holds(self.reports[-1]))
 

@@ -35,7 +35,7 @@ from roost.scheduler.state_codec import SchedulerState, cluster_state_to_wire
 from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
 from roost.service.codec.decisions import decision_from_wire, decision_to_wire, request_from_wire, request_to_wire
 from roost.service.codec.workers import state_from_wire, state_to_wire
-from roost.v1 import scheduler_pb2, state_pb2
+from roost.v1 import messages_pb2, scheduler_pb2
 
 UINT32, UINT64 = st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)
 TOKENS = st.integers(0, 2**31 - 1)
@@ -110,7 +110,7 @@ DECISIONS = st.builds(Decision, TEXTS, TEXTS, TEXTS, TEXTS, st.sampled_from(Acti
 @settings(max_examples=100)
 def test_a_workers_state_survives_a_round_trip(state: WorkerState) -> None:
     serialized = state_to_wire(state).SerializeToString()
-    assert state_from_wire(state_pb2.WorkerLoadReport.FromString(serialized)) == state
+    assert state_from_wire(messages_pb2.WorkerLoadReport.FromString(serialized)) == state
 
 
 @given(REQUESTS | FOR_A_TENANT)
@@ -135,15 +135,15 @@ def test_a_catalogue_survives_a_round_trip(models: tuple[CatalogueModel, ...]) -
 @settings(max_examples=300)
 def test_any_parsed_report_is_a_valid_state_or_an_error_that_names_a_field(serialized: bytes) -> None:
     with contextlib.suppress(DecodeError, InvalidField):  # grpc ends the call by itself; InvalidField names the field
-        state_from_wire(state_pb2.WorkerLoadReport.FromString(b"\x0a\x01w" + serialized))
+        state_from_wire(messages_pb2.WorkerLoadReport.FromString(b"\x0a\x01w" + serialized))
 
 
-def report(**fields: object) -> state_pb2.WorkerLoadReport:
-    return state_pb2.WorkerLoadReport(**{"node_id": "w", **fields})  # type: ignore[arg-type]
+def report(**fields: object) -> messages_pb2.WorkerLoadReport:
+    return messages_pb2.WorkerLoadReport(**{"node_id": "w", **fields})  # type: ignore[arg-type]
 
 
-def ready(*names: str) -> list[state_pb2.ModelStatus]:
-    return [state_pb2.ModelStatus(name=name, phase=state_pb2.MODEL_PHASE_READY, size_bytes=5) for name in names]
+def ready(*names: str) -> list[messages_pb2.ModelStatus]:
+    return [messages_pb2.ModelStatus(name=name, phase=messages_pb2.MODEL_PHASE_READY, size_bytes=5) for name in names]
 
 
 def test_the_five_basic_fields_are_enough() -> None:
@@ -159,7 +159,7 @@ def test_the_five_basic_fields_are_enough() -> None:
 
 
 def test_loaded_models_may_be_left_out_or_must_agree_with_models() -> None:
-    loading = state_pb2.ModelStatus(name="c", phase=state_pb2.MODEL_PHASE_LOADING)
+    loading = messages_pb2.ModelStatus(name="c", phase=messages_pb2.MODEL_PHASE_LOADING)
     for loaded in ([], ["a", "b"]):
         assert state_from_wire(report(models=[*ready("a", "b"), loading], loaded_models=loaded)).ready_models == ("a", "b")
     for loaded in (["a"], ["a", "b", "c"]):
@@ -181,24 +181,24 @@ def test_loaded_models_may_be_left_out_or_must_agree_with_models() -> None:
         ({"loaded_models": [str(number) for number in range(10_001)]}, "loaded_models"),
         ({"models": ready(*map(str, range(10_001)))}, "models"),
         ({"models": ready("a", "a")}, "models"),
-        ({"failing": [state_pb2.FailingModel(name="a")] * 2}, "failing"),
-        ({"failing": [state_pb2.FailingModel(name="")]}, "failing.name"),
-        ({"failing": [state_pb2.FailingModel(name="a", why="x" * 201)]}, "failing.why"),
-        ({"failing": [state_pb2.FailingModel(name=str(number)) for number in range(257)]}, "failing"),
-        ({"models": [state_pb2.ModelStatus(name="a")]}, "models.phase"),
-        ({"models": [state_pb2.ModelStatus(name="", phase=state_pb2.MODEL_PHASE_READY)]}, "models.name"),
-        ({"models": [state_pb2.ModelStatus(name="a", phase=state_pb2.MODEL_PHASE_READY, ready_in_s=-1)]}, "models.ready_in_s"),
+        ({"failing": [messages_pb2.FailingModel(name="a")] * 2}, "failing"),
+        ({"failing": [messages_pb2.FailingModel(name="")]}, "failing.name"),
+        ({"failing": [messages_pb2.FailingModel(name="a", why="x" * 201)]}, "failing.why"),
+        ({"failing": [messages_pb2.FailingModel(name=str(number)) for number in range(257)]}, "failing"),
+        ({"models": [messages_pb2.ModelStatus(name="a")]}, "models.phase"),
+        ({"models": [messages_pb2.ModelStatus(name="", phase=messages_pb2.MODEL_PHASE_READY)]}, "models.name"),
+        ({"models": [messages_pb2.ModelStatus(name="a", phase=messages_pb2.MODEL_PHASE_READY, ready_in_s=-1)]}, "models.ready_in_s"),
         ({"queue_depth": 3, "queue_by_priority": [1] * 10}, "queue_by_priority"),
         ({"queue_depth": 2, "queue_by_priority": [1, 1]}, "queue_by_priority"),
-        ({"timings": [state_pb2.ModelTiming(name=str(number)) for number in range(257)]}, "timings"),
-        ({"timings": [state_pb2.ModelTiming(name="a")] * 2}, "timings"),
-        ({"timings": [state_pb2.ModelTiming(name="a", load_time_s=float("nan"))]}, "timings.load_time_s"),
-        ({"timings": [state_pb2.ModelTiming(name="a", service_time_s=1e305)]}, "timings.service_time_s"),
-        ({"outcomes": [state_pb2.DecisionOutcome(decision_id="d")]}, "outcomes.cache_result"),
-        ({"outcomes": [state_pb2.DecisionOutcome(cache_result=state_pb2.CACHE_RESULT_HIT)]}, "outcomes.decision_id"),
-        ({"outcomes": [state_pb2.DecisionOutcome(decision_id="d", cache_result=state_pb2.CACHE_RESULT_HIT)] * 4097}, "outcomes"),
-        ({"catalogue": state_pb2.Catalogue(models=[state_pb2.CatalogueModel(name="a")] * 2)}, "catalogue.models"),
-        ({"catalogue": state_pb2.Catalogue(models=[state_pb2.CatalogueModel(name="a", engine="e" * 65)])}, "catalogue.engine"),
+        ({"timings": [messages_pb2.ModelTiming(name=str(number)) for number in range(257)]}, "timings"),
+        ({"timings": [messages_pb2.ModelTiming(name="a")] * 2}, "timings"),
+        ({"timings": [messages_pb2.ModelTiming(name="a", load_time_s=float("nan"))]}, "timings.load_time_s"),
+        ({"timings": [messages_pb2.ModelTiming(name="a", service_time_s=1e305)]}, "timings.service_time_s"),
+        ({"outcomes": [messages_pb2.DecisionOutcome(decision_id="d")]}, "outcomes.cache_result"),
+        ({"outcomes": [messages_pb2.DecisionOutcome(cache_result=messages_pb2.CACHE_RESULT_HIT)]}, "outcomes.decision_id"),
+        ({"outcomes": [messages_pb2.DecisionOutcome(decision_id="d", cache_result=messages_pb2.CACHE_RESULT_HIT)] * 4097}, "outcomes"),
+        ({"catalogue": messages_pb2.Catalogue(models=[messages_pb2.CatalogueModel(name="a")] * 2)}, "catalogue.models"),
+        ({"catalogue": messages_pb2.Catalogue(models=[messages_pb2.CatalogueModel(name="a", engine="e" * 65)])}, "catalogue.engine"),
         ({"address": "a" * 300 + ":80"}, "address"),
         ({"address": "no-port"}, "address"),
         ({"address": "unix:/run/roost.sock"}, "address"),

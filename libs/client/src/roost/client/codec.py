@@ -33,14 +33,14 @@ from roost.service.codec.decisions import ACTION_OF
 from roost.service.codec.workers import LIVENESSES, state_from_wire
 from roost.service.peer_network import address_to_dial
 from roost.service.process.slices import collect_in_slices
-from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2, worker_pb2
+from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2, worker_pb2
 
 _PLANES = {scheduler_pb2.PLANE_CENTRAL: Plane.CENTRAL, scheduler_pb2.PLANE_GOSSIP: Plane.GOSSIP}
 _LIVENESS = {number: liveness for liveness, number in LIVENESSES.items()}
 _CACHE_RESULTS = {
-    state_pb2.CACHE_RESULT_HIT: CacheResult.HIT,
-    state_pb2.CACHE_RESULT_COLD_START: CacheResult.COLD_START,
-    state_pb2.CACHE_RESULT_JOIN: CacheResult.JOIN,
+    messages_pb2.CACHE_RESULT_HIT: CacheResult.HIT,
+    messages_pb2.CACHE_RESULT_COLD_START: CacheResult.COLD_START,
+    messages_pb2.CACHE_RESULT_JOIN: CacheResult.JOIN,
 }
 _PLANNED = {
     coordinator_pb2.PLANNED_ACTION_LOAD: PlannedAction.LOAD,

@@ -21,7 +21,7 @@ from roost.service.codec.catalogue import catalogue_model_to_wire
 from roost.service.codec.decisions import decision_to_wire, request_to_wire
 from roost.service.codec.workers import CACHE_RESULTS, GPU_SOURCES, LIVENESSES, PHASES, cache_use_to_wire, state_to_wire
 from roost.service.errors import to_refusal
-from roost.v1 import scheduler_pb2, state_pb2
+from roost.v1 import messages_pb2, scheduler_pb2
 
 StateQuery = scheduler_pb2.GetClusterStateRequest
 EVERYTHING: Final = StateQuery()
@@ -152,7 +152,7 @@ def record_to_wire(record: DecisionRecord, plane: scheduler_pb2.Plane.ValueType,
         response=None if isinstance(result, RoostError) else decision_to_wire(result, plane),
         refusal=to_refusal(result) if isinstance(result, RoostError) else None,
         considered=() if is_rejected else [_considered(each, record) for each in record.considered],
-        outcome=state_pb2.CACHE_RESULT_UNSPECIFIED if record.outcome is None else CACHE_RESULTS[record.outcome],
+        outcome=messages_pb2.CACHE_RESULT_UNSPECIFIED if record.outcome is None else CACHE_RESULTS[record.outcome],
         settled_after_s=0.0 if record.outcome is None else record.settled_at - record.decided_at,
         passed_over=[skipped_worker_to_wire(each, record.decided_at) for each in record.skipped],
         waited_s=record.waited_s,
@@ -165,7 +165,7 @@ def _considered(each: Considered, record: DecisionRecord) -> scheduler_pb2.Consi
     status = state.models.get(record.request.model)
     return scheduler_pb2.ConsideredWorker(
         worker_id=state.node_id,
-        phase=state_pb2.MODEL_PHASE_UNSPECIFIED if status is None else PHASES[status.phase],
+        phase=messages_pb2.MODEL_PHASE_UNSPECIFIED if status is None else PHASES[status.phase],
         queue_depth=state.queue_depth,
         busy_slots=state.busy_slots,
         slots=state.slots,

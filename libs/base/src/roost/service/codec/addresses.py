@@ -9,7 +9,7 @@ from typing import Final
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import NAME_CACHE_SIZE
 from roost.service.process.addresses import is_wildcard_address
-from roost.v1 import gossip_pb2, state_pb2
+from roost.v1 import gossip_pb2, messages_pb2
 
 MAX_ADDRESS: Final = 300  # a host name has at most 253 characters, a port 5
 _HOST: Final = re.compile(r"[A-Za-z0-9._-]+|\[(?=[^\]]*:[^\]]*:)[0-9A-Fa-f:.]+(?:%[A-Za-z0-9._-]+)?\]")
@@ -27,7 +27,7 @@ def check_address(address: str, field: str = "address") -> None:
         raise InvalidField(field, f"is a wildcard address, which cannot be dialled; use one that clients can reach (got {address!r})")
 
 
-def check_addresses(wire: state_pb2.WorkerLoadReport | gossip_pb2.WorkerRecord) -> None:
+def check_addresses(wire: messages_pb2.WorkerLoadReport | gossip_pb2.WorkerRecord) -> None:
     """Validate all addresses in a report or gossip record. Raises InvalidField."""
     check_address(wire.address)
     check_address(wire.http_address, "http_address")

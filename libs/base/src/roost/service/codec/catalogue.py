@@ -17,14 +17,14 @@ from roost.cluster.worker_state import (
 )
 from roost.service.codec.lengths import MAX_CATALOGUE, check_length
 from roost.service.codec.memory_pools import footprint_from_wire, footprint_to_wire
-from roost.v1 import state_pb2
+from roost.v1 import messages_pb2
 
 MAX_ENGINE_NAME: Final = 64
 MAX_WHY_TOO_LARGE: Final = 1000
 
 
-def catalogue_model_to_wire(model: CatalogueModel) -> state_pb2.CatalogueModel:
-    return state_pb2.CatalogueModel(
+def catalogue_model_to_wire(model: CatalogueModel) -> messages_pb2.CatalogueModel:
+    return messages_pb2.CatalogueModel(
         name=model.name,
         engine=model.engine,
         size_bytes=model.size_bytes,
@@ -39,11 +39,11 @@ def catalogue_model_to_wire(model: CatalogueModel) -> state_pb2.CatalogueModel:
         chosen_aliases=model.chosen_aliases,
         base=model.base,
         **attributes(model, *MODEL_FLAGS),
-        group=None if model.group is None else state_pb2.ModelGroup(**asdict(model.group)),
+        group=None if model.group is None else messages_pb2.ModelGroup(**asdict(model.group)),
     )
 
 
-def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
+def catalogue_model_from_wire(wire: messages_pb2.CatalogueModel) -> CatalogueModel:
     """Decode one model definition from protobuf. Raises InvalidField."""
     if len(wire.engine) > MAX_ENGINE_NAME:
         raise InvalidField("catalogue.engine", f"has {len(wire.engine)} characters; at most {MAX_ENGINE_NAME} are allowed")
@@ -68,17 +68,17 @@ def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
     )
 
 
-def group_from_wire(wire: state_pb2.CatalogueModel) -> ModelGroup | None:
+def group_from_wire(wire: messages_pb2.CatalogueModel) -> ModelGroup | None:
     """Decode the group of a catalogue entry, or return None if it is a model. Raises InvalidField."""
     return ModelGroup(tuple(wire.group.models), wire.group.max_wait_s, tuple(wire.group.weights)) if wire.HasField("group") else None
 
 
-def catalogue_to_wire(models: Iterable[CatalogueModel]) -> state_pb2.Catalogue:
+def catalogue_to_wire(models: Iterable[CatalogueModel]) -> messages_pb2.Catalogue:
     """Encode the list of model definitions (the catalogue) as protobuf, ordered by name."""
-    return state_pb2.Catalogue(models=map(catalogue_model_to_wire, sorted(models, key=lambda model: model.name)))
+    return messages_pb2.Catalogue(models=map(catalogue_model_to_wire, sorted(models, key=lambda model: model.name)))
 
 
-def catalogue_from_wire(wire: state_pb2.Catalogue) -> tuple[CatalogueModel, ...]:
+def catalogue_from_wire(wire: messages_pb2.Catalogue) -> tuple[CatalogueModel, ...]:
     """Decode the list of model definitions (the catalogue), ordered by name. Raises InvalidField for a duplicate name."""
     check_length("catalogue.models", len(wire.models), MAX_CATALOGUE)
     models = {model.name: model for model in map(catalogue_model_from_wire, wire.models)}

@@ -44,27 +44,27 @@ from roost.service.codec.lengths import bounded_list, check_length
 from roost.service.codec.memory_pools import footprint_from_wire, footprint_to_wire, pool_to_wire, pools_from_wire
 from roost.service.codec.storage import rates_from_wire, storage_to_wire, stored_from_wire
 from roost.service.codec.work import speeds_from_wire, speeds_to_wire, typical_from_wire, typical_to_wire, work_from_wire, work_to_wire
-from roost.v1 import scheduler_pb2, state_pb2
+from roost.v1 import messages_pb2, scheduler_pb2
 
 MAX_TIMINGS: Final = 256
 MAX_MISS_TEXT: Final = 200
 MAX_COUNT: Final = 2**32 - 1  # of a uint32; a server may report any number of tokens
 # an IPv6 address has at least 2 colons
 
-PHASES: Final[Mapping[ModelPhase, state_pb2.ModelPhase.ValueType]] = {
-    ModelPhase.LOADING: state_pb2.MODEL_PHASE_LOADING,
-    ModelPhase.READY: state_pb2.MODEL_PHASE_READY,
+PHASES: Final[Mapping[ModelPhase, messages_pb2.ModelPhase.ValueType]] = {
+    ModelPhase.LOADING: messages_pb2.MODEL_PHASE_LOADING,
+    ModelPhase.READY: messages_pb2.MODEL_PHASE_READY,
 }
-GPU_SOURCES: Final[Mapping[GpuSource, state_pb2.GpuSource.ValueType]] = {
-    GpuSource.UNKNOWN: state_pb2.GPU_SOURCE_UNSPECIFIED,
-    GpuSource.NVML: state_pb2.GPU_SOURCE_NVML,
-    GpuSource.BUSY_SLOTS: state_pb2.GPU_SOURCE_BUSY_SLOTS,
+GPU_SOURCES: Final[Mapping[GpuSource, messages_pb2.GpuSource.ValueType]] = {
+    GpuSource.UNKNOWN: messages_pb2.GPU_SOURCE_UNSPECIFIED,
+    GpuSource.NVML: messages_pb2.GPU_SOURCE_NVML,
+    GpuSource.BUSY_SLOTS: messages_pb2.GPU_SOURCE_BUSY_SLOTS,
 }
-CACHE_RESULTS: Final[Mapping[CacheResult, state_pb2.CacheResult.ValueType]] = {
-    CacheResult.HIT: state_pb2.CACHE_RESULT_HIT,
-    CacheResult.COLD_START: state_pb2.CACHE_RESULT_COLD_START,
-    CacheResult.JOIN: state_pb2.CACHE_RESULT_JOIN,
-    CacheResult.REFUSED: state_pb2.CACHE_RESULT_REFUSED,
+CACHE_RESULTS: Final[Mapping[CacheResult, messages_pb2.CacheResult.ValueType]] = {
+    CacheResult.HIT: messages_pb2.CACHE_RESULT_HIT,
+    CacheResult.COLD_START: messages_pb2.CACHE_RESULT_COLD_START,
+    CacheResult.JOIN: messages_pb2.CACHE_RESULT_JOIN,
+    CacheResult.REFUSED: messages_pb2.CACHE_RESULT_REFUSED,
 }
 LIVENESSES: Final[Mapping[Liveness, scheduler_pb2.Liveness.ValueType]] = {
     Liveness.LIVE: scheduler_pb2.LIVENESS_LIVE,
@@ -79,8 +79,8 @@ CACHE_RESULT_OF: Final = {number: result for result, number in CACHE_RESULTS.ite
 # --- models ---------------------------------------------------------------------------------------
 
 
-def model_to_wire(status: ModelStatus) -> state_pb2.ModelStatus:
-    wire = state_pb2.ModelStatus(
+def model_to_wire(status: ModelStatus) -> messages_pb2.ModelStatus:
+    wire = messages_pb2.ModelStatus(
         name=status.name,
         phase=PHASES[status.phase],
         size_bytes=status.size_bytes,
@@ -106,8 +106,8 @@ def model_to_wire(status: ModelStatus) -> state_pb2.ModelStatus:
     return wire
 
 
-def tasks_to_wire(tasks: AgentTasks) -> state_pb2.AgentTasks:
-    return state_pb2.AgentTasks(
+def tasks_to_wire(tasks: AgentTasks) -> messages_pb2.AgentTasks:
+    return messages_pb2.AgentTasks(
         announced=tasks.announced,
         inferred=tasks.inferred,
         priority=tasks.priority,
@@ -117,11 +117,11 @@ def tasks_to_wire(tasks: AgentTasks) -> state_pb2.AgentTasks:
     )
 
 
-def _tasks_from_wire(wire: state_pb2.AgentTasks) -> AgentTasks:
+def _tasks_from_wire(wire: messages_pb2.AgentTasks) -> AgentTasks:
     return AgentTasks(wire.announced, wire.inferred, wire.priority, wire.reload_s, wire.prefill_s, wire.return_share)
 
 
-def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelStatus:
+def model_from_wire(wire: messages_pb2.ModelStatus, pool_count: int = 0) -> ModelStatus:
     """Decode the status of a loaded or loading model on a worker. Raises InvalidField.
 
     `pool_count` is the worker's number of GPUs plus 1 for host RAM. It is 0 without GPUs, and per-device memory use is then ignored.
@@ -135,7 +135,7 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
     return _status_from_wire(wire, wire.name, pool_count, replicas)
 
 
-def _status_from_wire(wire: state_pb2.ModelStatus, name: str, pool_count: int, replicas: tuple[ModelStatus, ...]) -> ModelStatus:
+def _status_from_wire(wire: messages_pb2.ModelStatus, name: str, pool_count: int, replicas: tuple[ModelStatus, ...]) -> ModelStatus:
     phase = PHASE_OF.get(wire.phase)
     if phase is None:
         raise InvalidField("models.phase", f"must be MODEL_PHASE_LOADING or MODEL_PHASE_READY (got {wire.phase} for {wire.name[:80]!r})")
@@ -165,7 +165,7 @@ def _status_from_wire(wire: state_pb2.ModelStatus, name: str, pool_count: int, r
 # --- a worker's report ----------------------------------------------------------------------------
 
 
-def state_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
+def state_to_wire(state: WorkerState) -> messages_pb2.WorkerLoadReport:
     """Encode a worker's state, with its models and timings ordered by name. Only `delta_to_wire` adds the conversations."""
     wire = common_fields_to_wire(state)
     wire.loaded_models.extend(state.ready_models)
@@ -176,10 +176,10 @@ def state_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
     return wire
 
 
-def common_fields_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
+def common_fields_to_wire(state: WorkerState) -> messages_pb2.WorkerLoadReport:
     """Encode the fields that every worker report has, whether full or incremental: all except models, timings and storage."""
     values = {name: value for name, value in zip(WIRE_NAMES.values(), scalar_values(state)) if value}  # noqa: B905  # `strict` is slow
-    wire = state_pb2.WorkerLoadReport(node_id=state.node_id, gpu_source=GPU_SOURCES[state.gpu_source], **values)
+    wire = messages_pb2.WorkerLoadReport(node_id=state.node_id, gpu_source=GPU_SOURCES[state.gpu_source], **values)
     if state.outcomes:
         wire.outcomes.extend([outcome_to_wire(each) for each in state.outcomes])
     if state.pools:
@@ -193,7 +193,7 @@ def common_fields_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
     return wire
 
 
-def state_from_wire(wire: state_pb2.WorkerLoadReport, last_stored: Mapping[str, StoredModel] = NOTHING_STORED) -> WorkerState:
+def state_from_wire(wire: messages_pb2.WorkerLoadReport, last_stored: Mapping[str, StoredModel] = NOTHING_STORED) -> WorkerState:
     """Decode a worker's full state report. Raises InvalidField.
 
     `last_stored` is the previous report's table of stored models. The result shares that object if the table is unchanged.
@@ -221,7 +221,7 @@ _copy_scalars: Final = state_copier(
 
 
 def build_state(  # noqa: PLR0913, PLR0917
-    wire: state_pb2.WorkerLoadReport,
+    wire: messages_pb2.WorkerLoadReport,
     models: Mapping[str, ModelStatus],
     timings: Mapping[str, ModelTiming],
     changes: ReportDelta | None,
@@ -250,14 +250,14 @@ def build_state(  # noqa: PLR0913, PLR0917
     )
 
 
-def _depths_from_wire(wire: state_pb2.WorkerLoadReport) -> tuple[int, ...]:
+def _depths_from_wire(wire: messages_pb2.WorkerLoadReport) -> tuple[int, ...]:
     depths = tuple(bounded_list("queue_by_priority", wire.queue_by_priority, PRIORITIES))
     if depths and sum(depths) != wire.queue_depth:
         raise InvalidField("queue_by_priority", f"sums to {sum(depths)}, but queue_depth is {wire.queue_depth}")
     return depths
 
 
-def _resident_from_wire(wire: state_pb2.WorkerLoadReport, pool_count: int) -> Mapping[str, ModelStatus]:
+def _resident_from_wire(wire: messages_pb2.WorkerLoadReport, pool_count: int) -> Mapping[str, ModelStatus]:
     """Decode the models in a worker's memory. A minimal report lists only names, which become ready models of unknown size."""
     names, models = bounded_list("loaded_models", wire.loaded_models, MAX_RESIDENT_MODELS), models_from_wire(wire, pool_count)
     loaded = set(names)
@@ -270,7 +270,7 @@ def _resident_from_wire(wire: state_pb2.WorkerLoadReport, pool_count: int) -> Ma
     return models
 
 
-def models_from_wire(wire: state_pb2.WorkerLoadReport, pool_count: int) -> dict[str, ModelStatus]:
+def models_from_wire(wire: messages_pb2.WorkerLoadReport, pool_count: int) -> dict[str, ModelStatus]:
     """Decode the report's `models` field. Raises InvalidField."""
     models: dict[str, ModelStatus] = {}
     for each in bounded_list("models", wire.models, MAX_RESIDENT_MODELS):
@@ -281,7 +281,7 @@ def models_from_wire(wire: state_pb2.WorkerLoadReport, pool_count: int) -> dict[
     return models
 
 
-def timings_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelTiming]:
+def timings_from_wire(wire: messages_pb2.WorkerLoadReport) -> dict[str, ModelTiming]:
     """Decode the measured timings per model in a worker's state report. Raises InvalidField."""
     timings: dict[str, ModelTiming] = {}
     for each in bounded_list("timings", wire.timings, MAX_TIMINGS):
@@ -292,7 +292,7 @@ def timings_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelTiming
     return timings
 
 
-def _timing_from_wire(wire: state_pb2.ModelTiming) -> ModelTiming:
+def _timing_from_wire(wire: messages_pb2.ModelTiming) -> ModelTiming:
     return ModelTiming(
         wire.service_time_s,
         wire.load_time_s,
@@ -309,8 +309,8 @@ def _timing_from_wire(wire: state_pb2.ModelTiming) -> ModelTiming:
     )
 
 
-def timing_to_wire(name: str, timing: ModelTiming) -> state_pb2.ModelTiming:
-    wire = state_pb2.ModelTiming(
+def timing_to_wire(name: str, timing: ModelTiming) -> messages_pb2.ModelTiming:
+    wire = messages_pb2.ModelTiming(
         name=name,
         service_time_s=timing.service_time_s,
         load_time_s=timing.load_time_s,
@@ -331,13 +331,13 @@ def timing_to_wire(name: str, timing: ModelTiming) -> state_pb2.ModelTiming:
     return wire
 
 
-def _failing_to_wire(name: str, failing: ModelFailure) -> state_pb2.FailingModel:
-    return state_pb2.FailingModel(
+def _failing_to_wire(name: str, failing: ModelFailure) -> messages_pb2.FailingModel:
+    return messages_pb2.FailingModel(
         name=name, failed_loads=failing.failed_loads, lost_calls=failing.lost_calls, why=failing.why, silent=failing.may_be_healthy
     )
 
 
-def _failing_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelFailure]:
+def _failing_from_wire(wire: messages_pb2.WorkerLoadReport) -> Mapping[str, ModelFailure]:
     check_length("failing", len(wire.failing), MAX_FAILING)
     failing = {
         check_model_name(each.name, "failing.name"): ModelFailure(each.failed_loads, each.lost_calls, each.why, each.silent)
@@ -348,21 +348,21 @@ def _failing_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelFa
     return MappingProxyType(failing)
 
 
-def outcome_to_wire(outcome: DecisionOutcome) -> state_pb2.DecisionOutcome:
-    wire = state_pb2.DecisionOutcome(decision_id=outcome.decision_id, cache_result=CACHE_RESULTS[outcome.cache_result])
+def outcome_to_wire(outcome: DecisionOutcome) -> messages_pb2.DecisionOutcome:
+    wire = messages_pb2.DecisionOutcome(decision_id=outcome.decision_id, cache_result=CACHE_RESULTS[outcome.cache_result])
     if outcome.prompt_cache is not None:
         wire.prompt_cache.CopyFrom(cache_use_to_wire(outcome.prompt_cache))
     return wire
 
 
-def cache_use_to_wire(use: PromptCacheUse) -> state_pb2.PromptCacheUse:
-    wire = state_pb2.PromptCacheUse(prompt_tokens=min(use.prompt_tokens, MAX_COUNT), cached_tokens=min(use.cached_tokens, MAX_COUNT))
+def cache_use_to_wire(use: PromptCacheUse) -> messages_pb2.PromptCacheUse:
+    wire = messages_pb2.PromptCacheUse(prompt_tokens=min(use.prompt_tokens, MAX_COUNT), cached_tokens=min(use.cached_tokens, MAX_COUNT))
     if (miss := use.miss) is not None:
-        wire.miss.CopyFrom(state_pb2.PromptCacheMiss(reason=miss.reason, why=miss.why, tokens=miss.tokens, lost_s=miss.lost_s))
+        wire.miss.CopyFrom(messages_pb2.PromptCacheMiss(reason=miss.reason, why=miss.why, tokens=miss.tokens, lost_s=miss.lost_s))
     return wire
 
 
-def cache_use_from_wire(wire: state_pb2.PromptCacheUse) -> PromptCacheUse:
+def cache_use_from_wire(wire: messages_pb2.PromptCacheUse) -> PromptCacheUse:
     """Read a use of the prompt cache. It is only shown, so values out of range are cut and reject no report."""
     if not wire.HasField("miss"):
         return PromptCacheUse(wire.prompt_tokens, wire.cached_tokens)
@@ -371,7 +371,7 @@ def cache_use_from_wire(wire: state_pb2.PromptCacheUse) -> PromptCacheUse:
     return PromptCacheUse(wire.prompt_tokens, wire.cached_tokens, miss)
 
 
-def _outcome_from_wire(wire: state_pb2.DecisionOutcome) -> DecisionOutcome:
+def _outcome_from_wire(wire: messages_pb2.DecisionOutcome) -> DecisionOutcome:
     if not 0 < len(wire.decision_id) <= MAX_REQUEST_ID:
         raise InvalidField("outcomes.decision_id", f"must have 1-{MAX_REQUEST_ID} characters (got {len(wire.decision_id)})")
     result = CACHE_RESULT_OF.get(wire.cache_result)
@@ -381,11 +381,11 @@ def _outcome_from_wire(wire: state_pb2.DecisionOutcome) -> DecisionOutcome:
     return DecisionOutcome(wire.decision_id, result, use)
 
 
-def counters_to_wire(cache: CacheCounters) -> state_pb2.CacheCounters:
-    return state_pb2.CacheCounters(
+def counters_to_wire(cache: CacheCounters) -> messages_pb2.CacheCounters:
+    return messages_pb2.CacheCounters(
         hits=cache.hits, cold_starts=cache.cold_starts, joins=cache.joins, loads=cache.loads, evictions=cache.evictions
     )
 
 
-def counters_from_wire(wire: state_pb2.CacheCounters) -> CacheCounters:
+def counters_from_wire(wire: messages_pb2.CacheCounters) -> CacheCounters:
     return CacheCounters(wire.hits, wire.cold_starts, wire.joins, wire.loads, wire.evictions)

@@ -50,7 +50,7 @@ from roost.service.codec.workers import (
     model_from_wire,
     tasks_to_wire,
 )
-from roost.v1 import gossip_pb2, messages_pb2, state_pb2
+from roost.v1 import gossip_pb2, messages_pb2
 
 PRESENCES: Final[Mapping[Liveness, gossip_pb2.WorkerPresence.ValueType]] = {
     Liveness.LIVE: gossip_pb2.WORKER_PRESENCE_HERE,
@@ -66,7 +66,7 @@ def record_to_bytes(record: Record) -> bytes:
     wire = _to_wire(record)
     if isinstance(wire, gossip_pb2.WorkerRecord) and wire.ByteSize() > MAX_COLD_VALUE_BYTES:  # the worker has very long addresses
         wire.gpu_names = wire.gpu_problem = ""
-    if isinstance(wire, state_pb2.CatalogueModel) and wire.ByteSize() > MAX_COLD_VALUE_BYTES:  # the model has very long names
+    if isinstance(wire, messages_pb2.CatalogueModel) and wire.ByteSize() > MAX_COLD_VALUE_BYTES:  # the model has very long names
         wire.why_too_large = ""
     return wire.SerializeToString(deterministic=True)
 
@@ -149,7 +149,7 @@ def record_from_bytes(key: str, data: bytes) -> Record | None:
 def _residency(data: bytes, name: str) -> ModelStatus:
     message = gossip_pb2.ResidencyRecord.FromString(data)
     return model_from_wire(
-        state_pb2.ModelStatus(
+        messages_pb2.ModelStatus(
             name=name,
             phase=message.phase,
             size_bytes=message.size_bytes,
@@ -170,11 +170,11 @@ def _residency(data: bytes, name: str) -> ModelStatus:
 
 
 def _pool(data: bytes, _name: str) -> MemoryPool:
-    return pool_from_wire(state_pb2.MemoryPool.FromString(data))
+    return pool_from_wire(messages_pb2.MemoryPool.FromString(data))
 
 
 def _stored(data: bytes, name: str) -> StoredModel | None:
-    model = state_pb2.StoredModel.FromString(data)
+    model = messages_pb2.StoredModel.FromString(data)
     model.name = name
     return stored_model_from_wire(model, MAX_POOLS)
 
@@ -184,7 +184,7 @@ def _conversation(data: bytes, _name: str) -> HeldConversation:
 
 
 def _rates(data: bytes, _name: str) -> FetchRates:
-    return rates_from_wire(state_pb2.FetchRates.FromString(data))
+    return rates_from_wire(messages_pb2.FetchRates.FromString(data))
 
 
 def _timing(data: bytes, _name: str) -> ModelTiming:
@@ -215,7 +215,7 @@ def _failing(data: bytes, _name: str) -> ModelFailure:
 
 
 def _model(data: bytes, name: str) -> CatalogueModel:
-    model = state_pb2.CatalogueModel.FromString(data)
+    model = messages_pb2.CatalogueModel.FromString(data)
     model.name = name
     return catalogue_model_from_wire(model)
 

@@ -17,7 +17,7 @@ from roost.cluster.model_spec import COMMAND, OPENAI, engine_kind
 from roost.service.process.cpu_limit import model_threads
 from roost.service.telemetry.logs import get_logger
 from roost.service.weights_ledger import WeightsLedger
-from roost.v1 import state_pb2
+from roost.v1 import messages_pb2
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.adapters.files import AdapterFiles
 from roost.worker.adapters.manager import AdapterManager
@@ -338,7 +338,7 @@ class WorkerModels:
             hub_rate=lambda: self._driver.core.tiers.measured_hub_rate,
         )
 
-    async def list_peers(self, *, with_suspects: bool = True) -> dict[str, state_pb2.WorkerLoadReport]:
+    async def list_peers(self, *, with_suspects: bool = True) -> dict[str, messages_pb2.WorkerLoadReport]:
         """Return the reports of the other live workers, by name."""
         return await self.ownership.peer_reports(self._links(), with_suspects=with_suspects)
 

@@ -25,7 +25,7 @@ from roost.service.peer_network import address_for_worker
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
-from roost.v1 import state_pb2, worker_pb2, worker_pb2_grpc
+from roost.v1 import messages_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import MAX_TEXT_BYTES, Conversation, Owner
@@ -40,7 +40,7 @@ LINGER_S: Final = 1.0  # after a hand-over, schedulers name this worker as a sou
 MAX_HEIRS_TRIED: Final = 3  # for one conversation
 MAX_NAME: Final = 4096  # characters of an owner's fields together
 Part = worker_pb2.ConversationPart
-ListPeers = Callable[[], Awaitable[Mapping[str, state_pb2.WorkerLoadReport]]]
+ListPeers = Callable[[], Awaitable[Mapping[str, messages_pb2.WorkerLoadReport]]]
 
 log = get_logger()
 
@@ -206,7 +206,7 @@ class ConversationTransfer:
             await asyncio.sleep(LINGER_S)
 
     async def _hand_over_one(
-        self, saved: SavedConversation, peers: dict[str, state_pb2.WorkerLoadReport], sent_bytes: Counter[str]
+        self, saved: SavedConversation, peers: dict[str, messages_pb2.WorkerLoadReport], sent_bytes: Counter[str]
     ) -> None:
         """Send a conversation to the best of `peers` that takes it, if that is quicker than its prefill. Drop unreachable peers."""
         model = saved.conversation.owner.model
@@ -235,7 +235,7 @@ class ConversationTransfer:
                 sent_bytes[name] += saved.size_bytes
                 return
 
-    async def _push(self, saved: SavedConversation, peer: state_pb2.WorkerLoadReport) -> None:
+    async def _push(self, saved: SavedConversation, peer: messages_pb2.WorkerLoadReport) -> None:
         """Send one conversation. This task writes each part itself: given a generator, gRPC may still read it after the call has ended."""
         async with self._dial(peer) as channel, aclosing(self._parts(saved)) as parts:
             call = worker_pb2_grpc.WorkerStub(channel).ImportConversation()
@@ -248,11 +248,11 @@ class ConversationTransfer:
             async with scaled_timeout(UNLOAD_SAVE_S):
                 await call
 
-    def _dial(self, report: state_pb2.WorkerLoadReport) -> grpc.aio.Channel:
+    def _dial(self, report: messages_pb2.WorkerLoadReport) -> grpc.aio.Channel:
         return open_channel(address_for_worker(report), tls=self._tls, has_retries=False, is_bulk=True)
 
 
-def models_served_by(report: state_pb2.WorkerLoadReport) -> set[str]:
+def models_served_by(report: messages_pb2.WorkerLoadReport) -> set[str]:
     """Return the models and adapters that another worker has loaded, has run before or has the files of, unless they fail there."""
     names = set(report.loaded_models)
     names.update(each.name for each in report.timings if each.service_time_s or each.load_time_s)

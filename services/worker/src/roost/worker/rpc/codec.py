@@ -11,7 +11,7 @@ from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.prefix import NO_HASHES, PromptHashes, TextBytes
 from roost.cluster.worker_state import CacheResult
 from roost.relay.messages import REQUIRES_DEFAULTS, HttpChunk, HttpRequest
-from roost.v1 import state_pb2, worker_pb2
+from roost.v1 import messages_pb2, worker_pb2
 from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
 from roost.worker.requests.generation import (
@@ -28,9 +28,9 @@ from roost.worker.requests.resume_point import NOTHING_GENERATED, UNKNOWN_REASON
 from roost.worker.requests.tenancy import TenantShare, scoped_caller
 
 CACHE_RESULTS = {
-    CacheResult.HIT: state_pb2.CACHE_RESULT_HIT,
-    CacheResult.COLD_START: state_pb2.CACHE_RESULT_COLD_START,
-    CacheResult.JOIN: state_pb2.CACHE_RESULT_JOIN,
+    CacheResult.HIT: messages_pb2.CACHE_RESULT_HIT,
+    CacheResult.COLD_START: messages_pb2.CACHE_RESULT_COLD_START,
+    CacheResult.JOIN: messages_pb2.CACHE_RESULT_JOIN,
 }
 FINISH_REASONS = {
     FinishReason.STOP: worker_pb2.FINISH_REASON_STOP,

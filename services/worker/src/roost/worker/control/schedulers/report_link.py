@@ -22,7 +22,7 @@ from roost.service.process.slices import collect_in_slices
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles, explain_connection_error
-from roost.v1 import coordinator_pb2, state_pb2
+from roost.v1 import coordinator_pb2, messages_pb2
 from roost.worker.control.schedulers.reporter import Reporter
 from roost.worker.core.reporting.outcomes import Outcomes
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
@@ -55,7 +55,7 @@ class PeerStream(Protocol[Up, Down]):
 
     def open(self, channel: grpc.aio.Channel) -> grpc.aio.StreamStreamCall[Up, Down]: ...
 
-    def report(self, report: state_pb2.WorkerLoadReport) -> Up: ...
+    def report(self, report: messages_pb2.WorkerLoadReport) -> Up: ...
 
     def accepts_deltas(self, welcome: Down) -> bool:
         """Return whether the scheduler's handshake message allows the worker to send deltas instead of full state reports."""
@@ -276,7 +276,7 @@ class ReportLink[Up, Down]:
                     await self._report(session)
         await self._report(session, encoding.result())
 
-    async def _report(self, session: _Session[Up, Down], catalogue: state_pb2.Catalogue | None = None) -> None:
+    async def _report(self, session: _Session[Up, Down], catalogue: messages_pb2.Catalogue | None = None) -> None:
         outcomes = self._outcomes.unsent()
         follows = session.last.sequence if session.accepts_deltas and session.last is not None else 0
         state = self._reporter.next_report(outcomes=outcomes, follows=follows)
@@ -292,11 +292,11 @@ class ReportLink[Up, Down]:
         session.parts.fit(report)
         await session.write(self._stream.report(report))
 
-    async def _encode_catalogue(self) -> state_pb2.Catalogue:
+    async def _encode_catalogue(self) -> messages_pb2.Catalogue:
         """Encode the worker's models without pausing its streams."""
         self._catalogue_version = self._core.catalogue_version
         models = self._core.catalogue.with_groups(tuple(await collect_in_slices(self._core.reported_models())))
-        return state_pb2.Catalogue(models=await collect_in_slices(map(catalogue_model_to_wire, models)))
+        return messages_pb2.Catalogue(models=await collect_in_slices(map(catalogue_model_to_wire, models)))
 
     # --- commands ---
 

@@ -16,7 +16,7 @@ from roost.service.peer_network import address_for_worker
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
-from roost.v1 import scheduler_pb2, scheduler_pb2_grpc, state_pb2, worker_pb2, worker_pb2_grpc
+from roost.v1 import messages_pb2, scheduler_pb2, scheduler_pb2_grpc, worker_pb2, worker_pb2_grpc
 from roost.worker.control.schedulers.report_link import ReportPeer
 from roost.worker.control.servers.server_claims import OwnerElection, PeerSurvey, WorkerClaim
 from roost.worker.control.servers.server_identity import WorkerLocation, is_loopback, locate_worker, resolve_host, server_identity
@@ -90,7 +90,7 @@ class ServerOwnership:
 
     async def peer_reports(
         self, links: Sequence[SchedulerLink], *, with_suspects: bool = True, query: StateQuery = EVERYTHING
-    ) -> dict[str, state_pb2.WorkerLoadReport]:
+    ) -> dict[str, messages_pb2.WorkerLoadReport]:
         """Return the reports of the other live workers that have an address, by name. `query` can limit which."""
         left_out = {scheduler_pb2.LIVENESS_DEAD} if with_suspects else {scheduler_pb2.LIVENESS_DEAD, scheduler_pb2.LIVENESS_SUSPECT}
         lists = [_list_workers(channel, query) for channel in _channels(links)] or [

@@ -1,17 +1,14 @@
-"""The Compose files keep what a release offered: files, services, volumes, profiles and variables. No test needs Docker's engine."""
+"""The manual's variables and a stored .env reach Compose's services. No test needs Docker's engine."""
 
 import json
 import os
-import re
 import shutil
 import subprocess
 
 import pytest
-import yaml
 from hang_timeout import HANG_TIMEOUT_S
 from stored_releases import FIXTURES, ROOT
 
-COMPOSE_FILES = ("docker-compose*.yml", "deploy/docker/*.yml", "examples/*.compose.yml")
 DEFAULT = ("docker-compose.yml",)
 JOIN = ("docker-compose.join.yml",)
 VLLM = (*DEFAULT, "docker-compose.gpu.yml", "examples/gpu-vllm.compose.yml")
@@ -45,23 +42,6 @@ def services_of(clone, *options, **variables):
     done = subprocess.run(command, cwd=clone, env=environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)["services"]
-
-
-def test_files_services_volumes_and_variables_keep_their_names(surface):
-    now = {f"variable {name}" for _, _, name in PASSED_ON}
-    for path in (path for pattern in COMPOSE_FILES for path in ROOT.glob(pattern)):
-        text = path.read_text("utf-8")
-        now |= {f"file {path.relative_to(ROOT)}", *(f"variable {name}" for name in re.findall(r"\$\{(\w+)", text))}
-        for section, entries in yaml.compose(text).value:  # nodes, because Compose has YAML tags of its own
-            if section.value in {"services", "volumes"}:
-                now |= {f"{section.value[:-1]} {name.value}" for name, _ in entries.value}
-    assert {each for each in surface["compose"] if not each.startswith("profile ")} - now == set()
-
-
-@pytest.mark.slow
-def test_each_profile_still_adds_a_service(surface, clone):
-    for profile in [each.removeprefix("profile ") for each in surface["compose"] if each.startswith("profile ")]:
-        assert services_of(clone, f"--profile={profile}").keys() > services_of(clone).keys(), profile
 
 
 @pytest.mark.slow

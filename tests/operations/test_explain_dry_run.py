@@ -1,4 +1,4 @@
-"""`roost schedule` followed by `roost explain ID`, as in release 92a9d07, although schedule is now a dry run."""
+"""`roost schedule` followed by `roost explain ID`."""
 
 import json
 

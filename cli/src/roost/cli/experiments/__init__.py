@@ -1,1 +1,0 @@
-"""Deprecated alias of `roost.lab.experiments`."""
