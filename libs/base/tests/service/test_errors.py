@@ -158,14 +158,6 @@ def test_a_known_reason_with_unreadable_attributes_becomes_a_remote_error() -> N
     assert (received.remote_reason, retry_after_s(received)) == ("NO_WORKERS", 1.0)
 
 
-def test_attributes_that_an_older_server_omits_take_the_class_defaults() -> None:
-    rejection = to_refusal(NoWorkers("none is known", 2.0, will_try=True))
-    del rejection.metadata["will_try"]
-    received = from_refusal(rejection)
-    assert isinstance(received, NoWorkers)
-    assert (received.retry_after_s, received.will_try) == (2.0, False)
-
-
 def test_an_internal_error_exposes_only_its_id() -> None:
     status = internal_status("ab12")
     assert "ab12" in status.message

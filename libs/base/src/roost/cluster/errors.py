@@ -246,7 +246,6 @@ class NoWorkers(RoostError):
     """
 
     reason = "NO_WORKERS"
-    will_try = is_final = False  # defaults for older schedulers, which do not send them
 
     def __init__(self, why: str, retry_after_s: float = 1.0, *, will_try: bool = False, is_final: bool = False) -> None:
         super().__init__(why)
@@ -310,7 +309,6 @@ class DeadlineImpossible(RoostError):
     """
 
     reason = "DEADLINE_IMPOSSIBLE"
-    retry_after_s = 0.0  # default for older schedulers, which do not send it
 
     def __init__(self, deadline_s: float, estimate_s: float, *, run_s: float = 0.0) -> None:
         self.retry_after_s = min(60.0, max(1.0, estimate_s - deadline_s))
@@ -410,22 +408,22 @@ class ModelLoadFailed(RoostError):
         self.why = without_secrets(why)
 
 
-class LoadWillBeRetried(ModelLoadFailed, NoWorkers):
+class LoadWillBeRetried(NoWorkers):
     """No worker can load the model at present, so the request may be sent again after `retry_after_s` seconds."""
 
-    def __init__(self, name: str, why: str, retry_after_s: float = 1.0, *, will_try: bool = True) -> None:
-        NoWorkers.__init__(self, f"{name} could not be loaded: {why}", retry_after_s, will_try=will_try)
+    reason = ModelLoadFailed.reason
+
+    def __init__(self, name: str, why: str, retry_after_s: float = 1.0) -> None:
+        super().__init__(f"{name} could not be loaded: {why}", retry_after_s, will_try=True)
         self.name = name
         self.why = without_secrets(why)
 
 
-class ModelNotOffered(LoadWillBeRetried):
-    """No worker offers the model, so no load was tried. It is also a ModelLoadFailed, which programs for release 0.5.0 catch."""
-
-    reason = NoWorkers.reason
+class ModelNotOffered(NoWorkers):
+    """No worker offers the model, so no load was tried."""
 
     def __init__(self, name: str, why: str) -> None:
-        NoWorkers.__init__(self, f"no worker offers {name}: {why}")
+        super().__init__(f"no worker offers {name}: {why}")
         self.name = name
         self.why = without_secrets(why)
 

@@ -43,7 +43,7 @@ def _is_true(text: str) -> bool:
 class StatusMapping:
     """One error type's gRPC status, its documentation, and the attributes that are sent in ErrorInfo.metadata.
 
-    An attribute with a class-level default is optional, because older servers do not send it.
+    An attribute with a class-level default is optional.
     """
 
     status: grpc.StatusCode
@@ -317,14 +317,11 @@ def internal_status(error_id: str) -> status_pb2.Status:
 
 
 def to_refusal(error: RoostError) -> scheduler_pb2.Refusal:
-    """Encode an error as a message on a scheduling stream, so that one request is rejected without ending the stream.
-
-    A client of release 0.4.0 retries only NO_WORKERS. So that stands for LoadWillBeRetried here, which its metadata gives away.
-    """
+    """Encode an error as a message on a scheduling stream, so that one request is rejected without ending the stream."""
     return scheduler_pb2.Refusal(
         code=status_of(error).value[0],
         message=message_for_caller(error),
-        reason=errors.NoWorkers.reason if isinstance(error, errors.LoadWillBeRetried) else error.reason,
+        reason=error.reason,
         retry_after_s=retry_after_s(error),
         metadata=_metadata(error),
     )
@@ -370,8 +367,7 @@ def from_rpc_error(error: grpc.aio.AioRpcError | grpc.RpcError) -> RoostError:
 def from_refusal(refusal: scheduler_pb2.Refusal) -> RoostError:
     """Rebuild the error in a scheduling stream's rejection, or return RemoteError if its type is unknown."""
     remote = RemoteError(_CODE_BY_NUMBER.get(refusal.code, _CODE.UNKNOWN), refusal.message, refusal.reason, refusal.retry_after_s)
-    # Older schedulers send `retry_after_s` but no metadata.
-    return _to_typed_error(remote, refusal.message, {"retry_after_s": str(refusal.retry_after_s), **refusal.metadata})
+    return _to_typed_error(remote, refusal.message, refusal.metadata)
 
 
 def _from_status(code: grpc.StatusCode, status: status_pb2.Status) -> RoostError:

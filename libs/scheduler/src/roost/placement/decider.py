@@ -30,7 +30,16 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from roost.cluster.errors import DeadlineImpossible, ModelLoadFailed, NoCapacity, NoWorkers, RoostError, ServerStopping
+from roost.cluster.errors import (
+    DeadlineImpossible,
+    LoadWillBeRetried,
+    ModelLoadFailed,
+    ModelNotOffered,
+    NoCapacity,
+    NoWorkers,
+    RoostError,
+    ServerStopping,
+)
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.tracking.worker_entry import ViewSnapshot, has_restarted
 from roost.cluster.tracking.worker_memory import has_gained_memory
@@ -271,7 +280,7 @@ class Decider:
         if self.dispatcher.stuck_since(ticket) == math.inf:
             return NoCapacity(f"queued for {waited_s:.4g} s behind other requests for {model}", RETRY_S)
         cause = self.placer.rejection(ticket.request, now)
-        if isinstance(cause, ModelLoadFailed):
+        if isinstance(cause, ModelLoadFailed | LoadWillBeRetried | ModelNotOffered):
             return cause
         return NoWorkers(f"a request for {model} could not start within {waited_s:.4g} s of waiting: {cause}")
 

@@ -1,4 +1,4 @@
-"""Where releases 0.4.0 and 0.5.0 gave different results, a program for either finds what it checks for."""
+"""The reasons that each API gives for an absent worker and for an overlong prompt."""
 
 import asyncio
 
@@ -9,11 +9,11 @@ from hang_timeout import HANG_TIMEOUT_S
 from managed_cluster import SIMULATED, managed_cluster
 
 from roost.client import Client, RoostClient
-from roost.cluster.errors import ContextExceeded, ModelLoadFailed, NoWorkers
+from roost.cluster.errors import ContextExceeded, NoWorkers
 from roost.service.errors import DETAILS_KEY, from_rpc_error
 from roost.v1 import inference_pb2, inference_pb2_grpc, open_inference_pb2, open_inference_pb2_grpc
 
-pytestmark = [pytest.mark.sweep(0), pytest.mark.slow, pytest.mark.xdist_group("both releases")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("error reasons")]
 OVERLONG = "a b " * 500
 
 
@@ -50,14 +50,13 @@ def reason_of(error):
     return info.reason
 
 
-def test_a_model_whose_worker_is_absent_has_no_workers_and_both_classes(cluster):
+def test_a_model_whose_worker_is_absent_has_no_workers(cluster):
     async def schedule():
         async with RoostClient(cluster.address, timeout_s=HANG_TIMEOUT_S) as client:
             await client.schedule("away", dry_run=True)
 
     with pytest.raises(NoWorkers) as raised:
         asyncio.run(schedule())
-    assert isinstance(raised.value, ModelLoadFailed)
     assert (raised.value.reason, raised.value.name) == ("NO_WORKERS", "away")
 
     response = cluster.gateway.chat("away")
