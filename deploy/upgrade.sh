@@ -28,7 +28,7 @@ announce_rollout() {
   for container in "$@"; do docker exec "$container" touch /tmp/roost-rollout || true; done
 }
 
-# Wait for the health service roost.Ready, which Kubernetes' probes use too. An older image does not have it.
+# Wait for the health service roost.Ready, which Kubernetes' probes use too.
 wait_until_ready() {
   local container address said has_explained=false
   for container in "$@"; do
@@ -136,13 +136,9 @@ done
 if is_running worker; then replace_extra_workers; fi
 if is_running gateway-pod; then
   replace_shared_gateways
-elif is_defined gateway-pod; then
-  docker compose rm --stop --force gateway # up to 0.4.0, the gateways held the pod's ports on the host
-  up gateway-pod gateway
 else
   up_if_running gateway
 fi
-# Up to 0.5.0, each of these held the port that its proxy publishes, so it goes first.
 if is_running prometheus; then up gateway-metrics prometheus; fi
 up_if_running grafana alertmanager
 for service in prometheus grafana alertmanager; do

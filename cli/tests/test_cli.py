@@ -59,14 +59,6 @@ async def test_schedule_is_a_dry_run_by_default_and_reports_whether_it_reserved(
     assert dry.err == reserved.err == ""
 
 
-async def test_schedule_reports_when_an_older_scheduler_reserved_anyway(cluster: StandInCluster, roost: Roost) -> None:
-    await cluster.add_worker("worker-1")
-    cluster.scheduler.knows_dry_runs = False
-    done = await roost("schedule", "llama-7b", *at(cluster))
-    assert "decision-1" in done.out.splitlines()[-1]
-    assert "dry run" in done.err
-
-
 async def test_generate_prints_only_the_text(cluster: StandInCluster, roost: Roost) -> None:
     await cluster.add_worker("worker-1")
     done = await roost("generate", "llama-7b", "Say hello", "--max-tokens", "3", *at(cluster))

@@ -1,4 +1,4 @@
-"""Today's gateway and coordinator with a worker of release 0.4.0 or 0.5.0, as during an upgrade. Its code comes from git."""
+"""Today's gateway and coordinator with a worker of release 0.6.0, as during an upgrade. Its code comes from git."""
 
 import json
 
@@ -14,18 +14,12 @@ from tiny_gguf import write_tiny_gguf
 from roost.client import Client
 from roost.v1 import open_inference_pb2, open_inference_pb2_grpc
 
-pytestmark = [pytest.mark.sweep(0), pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("older worker")]
-WITHOUT_SERVER_SETTINGS = "35c4bdde"
-
-
-@pytest.fixture(scope="module", params=[WITHOUT_SERVER_SETTINGS, "564f949a"])
-def commit(request):
-    return request.param
+pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("older worker")]
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory, commit):
-    return old_release(commit, tmp_path_factory.mktemp("release") / "source") or pytest.skip("git does not have the release")
+def release(tmp_path_factory):
+    return old_release(tmp_path_factory.mktemp("release") / "source") or pytest.skip("git does not have the release")
 
 
 @pytest.fixture(scope="module")
@@ -68,18 +62,13 @@ def test_a_server_setting_among_tritons_parameters_leaves_a_greedy_text_as_it_is
     assert triton(roost, min_p=open_inference_pb2.InferParameter(string_param="0.1")) == triton(roost)
 
 
-def test_a_server_setting_in_tritons_tensor_has_the_outcome_that_it_had(roost, commit):
-    if commit != WITHOUT_SERVER_SETTINGS:
-        assert triton(roost, {"min_p": 0.1})
-        return
-    with pytest.raises(grpc.RpcError) as raised:
-        triton(roost, {"min_p": 0.1})
-    assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert "min_p" in raised.value.details()
+def test_a_server_setting_in_tritons_tensor_is_taken(roost):
+    assert triton(roost, {"min_p": 0.1})
 
 
 @needs_meter
 @pytest.mark.parametrize("setting", [{"min_p": "0.1"}, {"logit_bias": '{"5": -1}'}], ids=["continued", "rerun"])
+@pytest.mark.sweep(1)
 def test_a_stream_with_a_server_setting_fails_over_to_it(tmp_path, monkeypatch, release, setting):
     meter = LlamaMeter(tmp_path)
     monkeypatch.setenv("LD_PRELOAD", meter.environment["LD_PRELOAD"])

@@ -1,4 +1,4 @@
-"""A worker with two replicas of a model, beside the schedulers and gateways of release 0.5.0. Their code comes from git."""
+"""A worker with two replicas of a model, beside the schedulers and gateways of release 0.6.0. Their code comes from git."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.sweep(0)]
 @pytest.fixture
 def as_older(tmp_path):
     """A context in which programs start with the release's code."""
-    release = old_release("564f949a", tmp_path / "source") or pytest.skip("git does not have the release")
+    release = old_release(tmp_path / "source") or pytest.skip("git does not have the release")
 
     @contextmanager
     def context():

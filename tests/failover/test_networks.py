@@ -135,7 +135,7 @@ def test_a_laptop_starts_offline_behind_nat_and_is_docked_without_losing_that_ad
 
 @pytest.mark.sweep(0)
 def test_machines_of_an_earlier_release_serve_before_and_after_their_upgrade(tmp_path):
-    release = old_release("564f949a", tmp_path / "source") or pytest.skip("git does not have the release")
+    release = old_release(tmp_path / "source") or pytest.skip("git does not have the release")
     with ExitStack() as cleanup:
         network = Network(tmp_path, cleanup, release)
         hosts = [network.host("pc", "10.77.1.11"), network.behind_nat("home", "10.77.1.30")]
@@ -143,8 +143,8 @@ def test_machines_of_an_earlier_release_serve_before_and_after_their_upgrade(tmp
         network.init.stop()
         del network.first.environment["PYTHONPATH"]
         network.start_init()
-        eventually(lambda: network.workers().get("home", {}).get("reach") == "unreachable")
-        assert network.chat("pc") == "pc"
+        eventually(lambda: network.workers().keys() >= {"pc", "home"})
+        assert [network.chat(host.name) for host in hosts] == ["pc", "home"]
 
         for host, terminal in zip(hosts, terminals, strict=True):
             terminal.stop()

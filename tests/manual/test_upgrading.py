@@ -1,7 +1,7 @@
 """Follow docs/operate/upgrading.md word for word on 2 machines, starting from a state folder of release d93fb81c (0.2.0).
 
 The machines are loopback addresses. `systemctl` is a stand-in that runs a unit's ExecStart, and `uv` one that switches the release.
-The old release's code comes from git. In a checkout without that commit, this release plays its part, on the same old folder.
+Release 0.6.0 first runs on it. Its code comes from git. In a checkout without that commit, this release plays its part.
 """
 
 import datetime as dt
@@ -81,7 +81,7 @@ class Machine:
 
 
 def test_a_cluster_is_backed_up_upgraded_and_restored(tmp_path):
-    old, port = old_release(RELEASE, tmp_path / "old"), free_gateway_port()
+    old, port = old_release(tmp_path / "old"), free_gateway_port()
     with ExitStack() as cleanup:
         first, second = Machine(tmp_path / "first", old, cleanup), Machine(tmp_path / "second", old, cleanup)
         folder = private_copy(FIXTURES / RELEASE / "cluster", first.home / ".local/state/roost/cluster")

@@ -131,7 +131,7 @@ def test_following_continues_across_restarts_of_the_model_and_of_the_worker(clus
     assert output.read_text().count(LAST_LINE) == 4
 
 
-def test_a_worker_without_the_rpc_is_named_and_the_other_logs_are_shown(cluster):
+def test_a_worker_that_serves_no_log_does_not_hide_the_others(cluster):
     crash(cluster, "grpc", "both")
     old = grpc.server(ThreadPoolExecutor(1))  # a stand-in that implements nothing
     report = messages_pb2.WorkerLoadReport(node_id="old", address=f"127.0.0.1:{old.add_insecure_port('127.0.0.1:0')}")
@@ -145,6 +145,5 @@ def test_a_worker_without_the_rpc_is_named_and_the_other_logs_are_shown(cluster)
     finally:
         old.stop(None)
     assert alone.returncode == ExitCode.UNREACHABLE
-    assert "too old" in alone.stderr
     assert together.returncode == ExitCode.OK
     assert LAST_LINE in together.stdout

@@ -33,10 +33,10 @@ def ask(http, model, words=1, headers=None, **fields):
 
 @contextmanager
 def two_workers(folder, monkeypatch, plane, names):
-    """Yield the cluster and a client. Each worker has one GPU. The coordinator and the gateway of "older" are those of 0.5.0."""
+    """Yield the cluster and a client. Each worker has one GPU. The coordinator and the gateway of "older" are those of 0.6.0."""
     gpus = StandInGpus(folder / "gpus", [80 * GB] * 2, llama_cpp=False).install(monkeypatch)
     cluster, port, scheduler = LocalCluster(folder, write_models(folder, names), "affinity"), free_port(), ""
-    release = plane == "older" and (old_release("564f949a", folder / "source") or pytest.skip("git does not have the release"))
+    release = plane == "older" and (old_release(folder / "source") or pytest.skip("git does not have the release"))
     (folder / "tenants.toml").write_text("[others]\npriority = 2\n")
     try:
         for card in "01":

@@ -18,12 +18,13 @@ from roost.client import RoostClient
 
 ROOT = Path(__file__).parents[2]
 FIXTURES = Path(__file__).parents[1] / "compat/fixtures"
+LAST_RELEASE = "cf0d782a"  # 0.6.0, the only one from which a cluster upgrades while it runs
 
 
-def old_release(commit, folder):
-    """Unpack a release's source, and return its PYTHONPATH, or "" if git does not have it."""
+def old_release(folder):
+    """Unpack the last release's source, and return its PYTHONPATH, or "" if git does not have it."""
     folder.mkdir()
-    unpack = f"set -o pipefail; git -C {shlex.quote(str(ROOT))} archive {commit} cli/src libs services sim/src | tar -x"
+    unpack = f"set -o pipefail; git -C {shlex.quote(str(ROOT))} archive {LAST_RELEASE} cli/src libs services sim/src | tar -x"
     if subprocess.run(["bash", "-c", unpack], cwd=folder, capture_output=True, check=False).returncode:
         return ""
     return os.pathsep.join(map(str, (*folder.glob("*/src"), *folder.glob("*/*/src"))))

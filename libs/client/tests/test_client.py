@@ -500,13 +500,6 @@ async def test_a_request_queued_in_a_scheduler_reports_that_it_is_waiting(cluste
     assert isinstance(events[2], Scheduled)
 
 
-async def test_an_older_scheduler_responds_by_request_id(cluster: StandInCluster) -> None:
-    await cluster.add_worker("worker-1")
-    cluster.scheduler.knows_numbers = False
-    async with client_of(cluster) as client:
-        assert (await client.generate_text("llama-7b", "Say hello")).text == "Hello, world"
-
-
 async def test_a_caller_that_cancels_while_queued_withdraws_its_request(cluster: StandInCluster) -> None:
     cluster.scheduler.waits, cluster.scheduler.keeps_queued = 1, True
     async with client_of(cluster) as client:

@@ -167,9 +167,7 @@ class StandInScheduler(UnimplementedRpcs, SchedulerServicer, CoordinatorServicer
     hangs: bool = False
     watch_pause: asyncio.Event = field(default_factory=asyncio.Event)
     address: str = ""
-    knows_dry_runs: bool = True
     http_addresses: dict[str, str] = field(default_factory=dict)
-    knows_numbers: bool = True
     waits: int = 0
     keeps_queued: bool = False  # no final response follows the queue positions
     sidecars: tuple[str, ...] = ()
@@ -194,8 +192,7 @@ class StandInScheduler(UnimplementedRpcs, SchedulerServicer, CoordinatorServicer
             if self.keeps_queued:
                 continue
             response = await self._decide(message.request)
-            wire = scheduler_pb2.ScheduleStreamResponse(request_id=message.request.request_id)
-            wire.number = message.number if self.knows_numbers else 0
+            wire = scheduler_pb2.ScheduleStreamResponse(request_id=message.request.request_id, number=message.number)
             if isinstance(response, RoostError):
                 wire.refusal.CopyFrom(to_refusal(response))
             else:
@@ -217,8 +214,8 @@ class StandInScheduler(UnimplementedRpcs, SchedulerServicer, CoordinatorServicer
                     action=scheduler_pb2.ACTION_SERVE,
                     reason=f"{name} has {request.model_required} ready",
                     worker_address=address,
-                    decision_id="" if request.dry_run and self.knows_dry_runs else f"decision-{len(self.requests)}",
-                    dry_run=request.dry_run and self.knows_dry_runs,
+                    decision_id="" if request.dry_run else f"decision-{len(self.requests)}",
+                    dry_run=request.dry_run,
                     plane=scheduler_pb2.PLANE_CENTRAL,
                     request_id=request.request_id,
                     policy="weighted-score",

@@ -79,8 +79,6 @@ def schedule(
             print(f"{decision.worker_id}  {decision.action.name}  {decision.estimated_wait_time:.3f} s  {decision.worker_address or '-'}")
             print(decision.reason)
             print(describe_reservation(decision))
-        if not (reserve or decision.is_dry_run):
-            print_stderr("roost: this scheduler version does not support dry runs; it reserved capacity and counted the decision")
 
     run(main, as_json=as_json)
 

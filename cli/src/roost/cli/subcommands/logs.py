@@ -203,8 +203,7 @@ class ClusterLogs:
             if error.code() in _DENIED:
                 raise from_rpc_error(error) from error
             why = explain_connection_error(error.details() or error.code().name, has_tls=self._channels.direct.tls is not None)
-            is_too_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
-            log.error = "is too old to serve logs; upgrade it" if is_too_old else f"is unreachable at {address}: {why}"
+            log.error = f"is unreachable at {address}: {why}"
 
     def _chosen(self, state: ClusterState) -> list[WorkerSnapshot]:
         return [worker for worker in state.workers if self._worker_id in ("", worker.state.node_id)]

@@ -102,7 +102,6 @@ def serve(
     unloaded after 30 idle minutes, or when another needs its memory. The services' variables (`ROOST_WORKER_*`, `ROOST_GATEWAY_*`,
     `ROOST_COORDINATOR_*`) set what has no flag here.
     """
-    models = [os.fspath(models)] if isinstance(models, os.PathLike) else models  # as earlier releases took it
     sources = [hub_source(each) for each in models or () if not os.path.lexists(each)]
     paths = [Path(each) for each in models or () if os.path.lexists(each) or not hub_source(each)]
     for path in paths:

@@ -11,8 +11,6 @@ Headers = tuple[tuple[str, str], ...]
 MAX_BODY_BYTES: Final = 64 * 1024 * 1024  # of a request
 MAX_RESPONSE_BYTES: Final = 512 * 1024 * 1024  # of a response that is not streamed; 2,048 embeddings of 4,096 digits take 190 MB
 
-REQUIRES_DEFAULTS: Final = (":requires", "generate_defaults")  # a pseudo-header; see ForwardRequest in worker.proto
-
 _HOP_BY_HOP: Final = frozenset(
     {"connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"}
 )

@@ -665,7 +665,6 @@ class ForwardRequest(_message.Message):
     """Sampling is greedy or seeded, so a rerun should repeat the response."""
     generate_defaults: _builtins.bool
     """For a completion: a limit or a sampling filter that neither the body nor the model's settings have is Generate's, not the server's.
-    Release 0.4.0 would ignore this field. So the first header is then ":requires: generate_defaults", which that release rejects.
     A stream that fails over leaves that header out.
     """
     forwards_priority: _builtins.bool

@@ -89,9 +89,9 @@ class AdminClient:
         while True:
             page = await self.call("ListEntries", request)
             total = len(entries) + page.total
-            entries += (entry_from_wire(each) for each in page.entries if contains.lower() in each.name.lower())  # as an older one does not
-            if not page.has_more or (page.total and 0 < limit <= len(entries)):
-                return tuple(entries[: limit or None]), max(total, len(entries))
+            entries += map(entry_from_wire, page.entries)
+            if not page.has_more or 0 < limit <= len(entries):
+                return tuple(entries[: limit or None]), total
             request.after = page.entries[-1].name
 
     async def get(self, kind: str, name: str) -> ConfigEntry:

@@ -180,8 +180,8 @@ class RoostClient:
     ) -> Decision:
         """Choose a worker for a request to `model`. `deadline_s` is the longest acceptable time to first token; 0 means no limit.
 
-        With `dry_run`, nothing is reserved or counted, and the decision has no id. An older scheduler ignores `dry_run`, so check
-        `is_dry_run` in the result. If `model` is a group, its `unfit_models` are not chosen.
+        With `dry_run`, nothing is reserved or counted, and the decision has no id.
+        If `model` is a group, its `unfit_models` are not chosen.
 
         Raises InvalidField, UnknownModel, NoWorkers, NoCapacity, ModelTooLarge, DeadlineImpossible, ClusterUnreachable.
         """
@@ -394,7 +394,7 @@ class RoostClient:
         """Tell the workers that hold `model` that `caller` is done with it in `keep_s` seconds. Any client may call this.
 
         Each worker unloads the model once it is idle and no other caller has used it lately, unless it is pinned or has `min_copies`. A
-        group stands for all its models, and a LoRA adapter for its base model. Workers that are unreachable or too old are skipped.
+        group stands for all its models, and a LoRA adapter for its base model. Workers that are unreachable are skipped.
 
         Raises InvalidField, UnknownModel, ClusterUnreachable.
         """
@@ -402,7 +402,7 @@ class RoostClient:
         async def expire(worker_id: str, address: str, name: str) -> None:
             with suppress(CannotConnect, TimeoutError, grpc.aio.AioRpcError):
                 async with asyncio.timeout(self._timeout_s), self.worker_channels.lease(worker_id, address) as channel:
-                    if keep_s:  # another method, since an older worker would ignore the time
+                    if keep_s:
                         await WorkerStub(channel).KeepModel(worker_pb2.KeepModelRequest(model=name, caller=caller, keep_s=keep_s))
                     else:
                         await WorkerStub(channel).ExpireModel(worker_pb2.ExpireModelRequest(model=name, caller=caller))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from roost.cluster.mobility import Mobility, mobility_of
-from roost.relay.messages import REQUIRES_DEFAULTS, HttpChunk, HttpRequest
+from roost.relay.messages import HttpChunk, HttpRequest
 from roost.v1 import worker_pb2
 
 
@@ -38,12 +38,11 @@ class Forward:
             envelope.generated.text, envelope.generated.tokens = text, tokens
         else:
             envelope.ClearField("generated")
-        headers = (REQUIRES_DEFAULTS, *http.headers) if http.has_generate_defaults and not self.has_begun() else http.headers
         return worker_pb2.ForwardRequest(
             envelope=envelope,
             method=http.method,
             path=http.path,
-            headers=[part for header in headers for part in header],
+            headers=[part for header in http.headers for part in header],
             body=http.body,
             stream=http.is_stream,
             continuable=http.can_continue,

@@ -41,8 +41,7 @@ class WorkerMetricsRelay:
         except UnknownWorker as error:
             status, body = "404 Not Found", _line(str(error))
         except grpc.aio.AioRpcError as error:
-            is_older = error.code() is grpc.StatusCode.UNIMPLEMENTED
-            status, body = "502 Bad Gateway", _line(f"{name} needs Roost 0.6 or later" if is_older else f"{name}: {error.details()}")
+            status, body = "502 Bad Gateway", _line(f"{name}: {error.details()}")
         except (RoostError, CannotConnect, CancelledError, OSError, EOFError, zlib.error) as error:  # OSError includes a timeout
             status, body = "502 Bad Gateway", _line(f"{name}: {str(error) or 'no response'}")
         start_response(status, [_CONTENT_TYPE, ("X-Content-Type-Options", "nosniff")])

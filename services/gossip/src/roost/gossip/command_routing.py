@@ -147,8 +147,6 @@ def _to_roost_error(worker_id: str, address: str, action: Action, error: grpc.ai
     converted = from_rpc_error(error)
     if isinstance(converted, WorkerUnreachable | NoCapacity):
         return converted
-    if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return WorkerUnreachable(worker_id, f"its sidecar at {address} is too old to accept commands; upgrade it")
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return WorkerUnreachable(worker_id, f"{action.kind} timed out at its sidecar at {address}")
     why = (error.details() or error.code().name).rpartition("last error: ")[2] if isinstance(converted, RemoteError) else str(converted)

@@ -39,7 +39,6 @@ class PendingSchedule:
     """An in-flight request for a scheduler to choose a worker. Iterate for queue updates and the result, then call `aclose`."""
 
     def __init__(self, stream: _Stream, number: int, request: scheduler_pb2.ScheduleRequest) -> None:
-        self.request_id = request.request_id
         self._request = request
         self._stream = stream
         self._number = number
@@ -180,7 +179,7 @@ class _Stream:
             peer_addresses = response.sidecars.peer_addresses if is_on_peer_network() else ()
             self._on_sidecars(peer_addresses or response.sidecars.addresses)
             return
-        number = response.number or self._number_of(response.request_id)
+        number = response.number
         if kind == "waiting":
             pending = self._pending.get(number)
             update: ScheduleUpdate = Progress(Phase.QUEUED, response.waiting.ahead, 0.0, response.waiting.eta_s)
@@ -201,13 +200,6 @@ class _Stream:
             if isinstance(rejection, TRY_NEXT_ERRORS)
             else SchedulerRejected(rejection)
         )
-
-    def _number_of(self, request_id: str) -> int:
-        """Look up a pending request's sequence number by its request ID. Return 0 if no such request is pending.
-
-        Replies are matched to requests by sequence number, but older scheduler versions send only the ID.
-        """
-        return next((number for number, pending in self._pending.items() if pending.request_id == request_id), 0)
 
 
 class ScheduleStreams:

@@ -317,7 +317,7 @@ class ClusterConfig:
         holders = self._view.residency().get(model)
         loaded = () if holders is None else holders.ready_on
         workers = [each for each in self.subscribers.connected(WORKER) if self.is_offered(model, each.hello.name)]
-        workers.sort(key=lambda each: (each.hello.name not in loaded, not each.hello.version))
+        workers.sort(key=lambda each: each.hello.name not in loaded)
         if not workers:
             return DescribeModelResponse()
         return (await self.subscribers.ask(workers[0], WorkerQuery(description_of=name), DESCRIBE_S)).description

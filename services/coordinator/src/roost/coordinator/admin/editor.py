@@ -30,7 +30,7 @@ from roost.service.auth.api_keys import new_key
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_to_wire
 from roost.service.telemetry.logs import get_logger
-from roost.v1.admin_pb2 import ListRunningRequestsRequest, WorkerQuery
+from roost.v1.admin_pb2 import WorkerQuery
 
 CONFIRM_S: Final = 5.0  # how long a write waits for the subscribers
 INSPECT_S: Final = 15.0  # for one worker to read a source's metadata
@@ -224,9 +224,6 @@ class ConfigEditor:
             new_names = {*(() if spec is None else spec.other_names)} - rules.known
             warnings += await config.wait_first_report(entry.name, new_names | ({entry.name} if current is None else set()))
             stored = await self._with_verdicts(stored)
-            warnings += self._workers_that_ignore(entry)
-        elif entry.kind == KEY and entry.settings.get("background"):
-            warnings += await self._gateways_without_background()
         return Written(stored, secret, warnings)
 
     async def _is_refused(self, entry: ConfigEntry, current: ConfigEntry | None) -> bool:
@@ -239,7 +236,7 @@ class ConfigEditor:
         return False
 
     async def _undo_if_refused(self, model: ConfigEntry, previous: ConfigEntry | None) -> None:
-        """Put the previous entry back and raise ChangeRefused if every worker has refused a change. Older ones cannot tell beforehand."""
+        """Put the previous entry back and raise ChangeRefused if every worker has refused a change."""
         config, which = self._config, (model.kind, model.name)
         await config.subscribers.wait_confirmed(WORKER, CONFIRM_S)
         await self._with_verdicts(model)
@@ -247,21 +244,6 @@ class ConfigEditor:
             await config.write(which, lambda stored: previous if stored.entries.get(which) == model else stored.entries.get(which))
             await self._distribute(which, model)
             raise error
-
-    def _workers_that_ignore(self, entry: ConfigEntry) -> list[str]:
-        older = sorted(each.hello.name for each in self._config.subscribers.connected(WORKER) if not each.hello.version)
-        if not (older and overrides_model(entry)):
-            return []
-        return [f"These workers cannot apply settings to a found model until they are upgraded: {', '.join(truncate_names(older))}."]
-
-    async def _gateways_without_background(self) -> list[str]:
-        """Warn of the gateways that would take a background key for an unknown one. Their release cannot list its requests either."""
-        subscribers = self._config.subscribers
-        gateways = [each for each in subscribers.connected(GATEWAY) if not each.hello.version]
-        query = WorkerQuery(running=ListRunningRequestsRequest(limit=1))
-        answers = await asyncio.gather(*(subscribers.ask(each, query, CONFIRM_S) for each in gateways))
-        older = sorted(each.hello.name for each, answer in zip(gateways, answers, strict=True) if not answer.HasField("running"))
-        return [f"These gateways reject a background key until they are upgraded: {', '.join(truncate_names(older))}."] if older else []
 
     async def _with_verdicts(self, model: ConfigEntry) -> ConfigEntry:
         """Add which workers can serve a model. For a GGUF file that takes its header, which a worker reads only when it is asked."""
@@ -276,11 +258,7 @@ class ConfigEditor:
         workers = subscribers.connected(WORKER)
         subscribers.ask_absent_workers(query)
         answers = await asyncio.gather(*(subscribers.ask(each, query, DELETE_S) for each in workers))
-        problems = [
-            f"{each.hello.name}: {answer.problem if each.hello.version else 'it needs an upgrade'}"
-            for each, answer in zip(workers, answers, strict=True)
-            if answer.problem
-        ]
+        problems = [f"{each.hello.name}: {answer.problem}" for each, answer in zip(workers, answers, strict=True) if answer.problem]
         how_to_free = "On a worker's machine, `roost models files` lists them, and `roost models prune FILE` deletes one."
         warning = f"Some of its files remain ({'; '.join(truncate_names(problems, 5))}). {how_to_free}"
         return sum(answer.freed_bytes for answer in answers), [warning] if problems else []

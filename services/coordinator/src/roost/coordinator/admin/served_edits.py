@@ -26,7 +26,7 @@ def is_served(subscribers: Subscribers, entry: ConfigEntry) -> bool:
 async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> None:
     """Raise ChangeRefused if every connected worker says that it would not serve the entry, or is a standby that could not take over.
 
-    A worker that does not answer is no reason to accept an entry that the others refuse. One of release 0.3.0 cannot answer.
+    A worker that does not answer is no reason to accept an entry that the others refuse.
     """
     query = admin_pb2.WorkerQuery(objection_to=admin_pb2.ConfigEntry(**attributes(entry, "kind", "name", "settings_json", "details_json")))
     workers = subscribers.connected(WORKER)
@@ -38,7 +38,7 @@ async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> 
         asked = workers[start : start + ASKED_AT_ONCE]
         answers = await asyncio.gather(*(subscribers.ask(each, query, ANSWER_S) for each in asked))
         for worker, answer in zip(asked, answers, strict=True):
-            if answer.problem and not answer.text and worker.hello.version:
+            if answer.problem and not answer.text:
                 silent[worker] = answer.problem
                 continue
             if not (why := answer.text or worker.standby.get(entry.name)):
@@ -65,7 +65,6 @@ def _refusal(subscribers: Subscribers, name: str, objections: Mapping[ConfigSubs
         return ChangeRefused("settings", f"would stop {name} from running, so it keeps its settings ({why}); --force changes it anyway")
     by_reason: dict[str, list[str]] = {}
     for worker, why in objections.items():
-        release = "" if worker.hello.version else " (release 0.3.0 or earlier, so it may need an upgrade)"
-        by_reason.setdefault(why, []).append(f"{worker.hello.name}{release}")
+        by_reason.setdefault(why, []).append(worker.hello.name)
     reasons = "; ".join(f"{', '.join(truncate_names(sorted(names)))}: {why}" for why, names in list(by_reason.items())[:5])
     return ChangeRefused("settings", f"would leave {name} with no worker, so it keeps its settings ({reasons}); --force changes it anyway")

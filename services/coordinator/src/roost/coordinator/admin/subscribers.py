@@ -200,7 +200,7 @@ class Subscribers:
 
         async def fit_on(worker: ConfigSubscriber) -> admin_pb2.ModelFit:
             answer = await self.ask(worker, WorkerQuery(fit_of=model), FIT_S)
-            fit = answer.fit if answer.HasField("fit") else admin_pb2.ModelFit(problem="it did not report in time, or needs an upgrade")
+            fit = answer.fit if answer.HasField("fit") else admin_pb2.ModelFit(problem="it did not report in time")
             fit.worker = worker.hello.name
             return fit
 

@@ -31,7 +31,6 @@ from roost.gateway.servicers.triton_tensors import (
     text_response,
 )
 from roost.gateway.translation.grpc_request import body_of, completion_fields
-from roost.relay.messages import REQUIRES_DEFAULTS
 from roost.relay.routes import COMPLETIONS
 from roost.service.auth.delegation import authenticated_operator
 from roost.service.telemetry.tracing import enter_trace
@@ -194,9 +193,6 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
                 if has_output or type(cause) is not InvalidField:
                     raise
                 if not parsed.may_ignore_settings:
-                    if REQUIRES_DEFAULTS[0] in cause.problem:
-                        setting = f"{SAMPLING}.{min(parsed.server_settings)}"
-                        raise InvalidField(setting, "needs a worker of a release after 0.4.0; upgrade it, or remove the setting") from None
                     if cause.field in parsed.server_settings:
                         raise InvalidField(f"{SAMPLING}.{cause.field}", cause.problem) from None
                     raise

@@ -10,7 +10,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.prefix import NO_HASHES, PromptHashes, TextBytes
 from roost.cluster.worker_state import CacheResult
-from roost.relay.messages import REQUIRES_DEFAULTS, HttpChunk, HttpRequest
+from roost.relay.messages import HttpChunk, HttpRequest
 from roost.v1 import messages_pb2, worker_pb2
 from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
@@ -66,7 +66,7 @@ def forward_request_from_wire(
     headers = tuple(zip(flat[::2], flat[1::2], strict=True))
     http = HttpRequest(wire.path, wire.body, headers, wire.method, wire.stream, wire.continuable, wire.deterministic)
     if wire.generate_defaults:
-        http.headers = tuple(each for each in headers if each != REQUIRES_DEFAULTS)
+        http.headers = tuple(each for each in headers if each[0] != ":requires")  # which a gateway of 0.6.0 adds
         http.has_generate_defaults = True
     if share is not None:
         http.tenant_priority = share.priority
