@@ -158,6 +158,11 @@ def test_a_known_reason_with_unreadable_attributes_becomes_a_remote_error() -> N
     assert (received.remote_reason, retry_after_s(received)) == ("NO_WORKERS", 1.0)
 
 
+def test_a_load_that_will_be_retried_is_no_workers_on_the_scheduling_stream() -> None:
+    refusal = to_refusal(errors.LoadWillBeRetried("llama-7b", "no such file"))
+    assert (refusal.reason, type(from_refusal(refusal))) == ("NO_WORKERS", errors.LoadWillBeRetried)
+
+
 def test_an_internal_error_exposes_only_its_id() -> None:
     status = internal_status("ab12")
     assert "ab12" in status.message

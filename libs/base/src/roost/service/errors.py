@@ -317,11 +317,14 @@ def internal_status(error_id: str) -> status_pb2.Status:
 
 
 def to_refusal(error: RoostError) -> scheduler_pb2.Refusal:
-    """Encode an error as a message on a scheduling stream, so that one request is rejected without ending the stream."""
+    """Encode an error as a message on a scheduling stream, so that one request is rejected without ending the stream.
+
+    The stream has NO_WORKERS for every error of that kind, since its clients retry by that reason. The metadata tells them apart.
+    """
     return scheduler_pb2.Refusal(
         code=status_of(error).value[0],
         message=message_for_caller(error),
-        reason=error.reason,
+        reason=errors.NoWorkers.reason if isinstance(error, errors.NoWorkers) else error.reason,
         retry_after_s=retry_after_s(error),
         metadata=_metadata(error),
     )

@@ -664,9 +664,7 @@ class ForwardRequest(_message.Message):
     deterministic: _builtins.bool
     """Sampling is greedy or seeded, so a rerun should repeat the response."""
     generate_defaults: _builtins.bool
-    """For a completion: a limit or a sampling filter that neither the body nor the model's settings have is Generate's, not the server's.
-    A stream that fails over leaves that header out.
-    """
+    """For a completion: a limit or a sampling filter that neither the body nor the model's settings have is Generate's, not the server's."""
     forwards_priority: _builtins.bool
     """The envelope's priority also orders the queue of a server that is known to read one, unless the body has its own."""
     @_builtins.property
