@@ -26,15 +26,13 @@ def test_no_message_advises_to_install_a_name_that_is_like_ours() -> None:
 
 # --- what the code defines ------------------------------------------------------------------------
 
-# Public API that only users call: a wire helper, and the deprecated `Central` facade.
-_USED_ONLY_BY_USERS = {"from_refusal", "Central"}
+# Public API that only users call: a wire helper.
+_USED_ONLY_BY_USERS = {"from_refusal"}
 # Class names that are defined twice. Do not add any: a search for a class should find one definition.
 _DUPLICATE_CLASS_NAMES = {
     "Action",  # the scheduler's, and the public roost.worker.Action
     "Decision",  # the scheduler's, and the client's public result
     "FinishReason",  # the client's, and the engine interface's
-    "Backoff",
-    "Reported",  # a scheduler input, and the deprecated facade's result
     "ResumePolicy",  # the client's, and the engine interface's
 }
 

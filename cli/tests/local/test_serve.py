@@ -267,7 +267,7 @@ def test_a_default_port_that_is_in_use_gives_way_to_a_free_one(tmp_path):
 def test_a_missing_extra_is_an_error_with_its_install_command(package, monkeypatch, capsys, tmp_path):
     monkeypatch.setitem(sys.modules, package, None)
     with pytest.raises(typer.Exit) as ended:
-        serve(tmp_path)
+        serve([str(tmp_path)])
     assert ended.value.exit_code == 1
     assert re.search(r"install.*(gateway|llamacpp)", capsys.readouterr().err)
 

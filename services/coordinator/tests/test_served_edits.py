@@ -28,7 +28,6 @@ SILENT = WorkerAnswer(problem="it did not answer")
         ({"cut off": SILENT, "owner": DROPS}, True),
         ({"cut off": SILENT, "owner": ACCEPTS}, False),
         ({"cut off": SILENT}, False),
-        ({"old": SILENT, "owner": DROPS}, False),
         ({"standby": ACCEPTS}, False),
         ({"standby": DROPS}, True),
         ({"owner": KEEPS, "standby": ACCEPTS, "owner of another server": ACCEPTS}, False),
@@ -38,12 +37,7 @@ async def test_a_standby_counts_unless_the_owner_would_keep_the_server(answers, 
     async def ask(worker, _query, _timeout_s):
         return answers[worker.hello.name]
 
-    workers = [
-        ConfigSubscriber(
-            Subscriber(name=name, version="" if name == "old" else "0.6.0"), Lineage(), standby={"m": "owned"} if name == "standby" else {}
-        )
-        for name in answers
-    ]
+    workers = [ConfigSubscriber(Subscriber(name=name), Lineage(), standby={"m": "owned"} if name == "standby" else {}) for name in answers]
     subscribers = SimpleNamespace(connected=lambda _: workers, ask=ask, is_one_machine=False)
     with pytest.raises(ChangeRefused) if is_refused else nullcontext():
         await check_keeps_a_worker(subscribers, ConfigEntry(MODEL, "m"))
