@@ -3,7 +3,7 @@
     python bench/worker/bench_engines.py [--model FILE] [--rounds 5] [--words 300] [--clients 64] [--exact]
 
 "llama.cpp" is the build that Roost bundles, with llama-server's defaults. Ollama joins if it is installed; see
-scripts/install_model_servers.sh. `--exact` adds Roost's `llamacpp` engine. All are loaded at once and take turns, after a round to warm up.
+scripts/install_model_servers.sh. `--exact` adds an exact model. All are loaded at once and take turns, after a round to warm up.
 
 Each round times a new prompt (prefill), 64 output tokens (decode), and 16 output tokens for each of `--clients` concurrent callers (crowd).
 The figures are medians in tokens per second, of whole unstreamed completions. The exit status is 1 if Roost's prefill or decode speed is

@@ -22,7 +22,7 @@ print(json.dumps(found))
 """
 PACKAGES = {
     "roost-coordinator": {"prometheus_client", "httpx", "typer", "rich"},
-    "roost-worker": {"prometheus_client", "cyllama", "httpx", "gguf", "numpy", "typer", "rich"},
+    "roost-worker": {"prometheus_client", "xllamacpp", "httpx", "gguf", "numpy", "typer", "rich"},
     "roost-client": {"httpx", "typer", "rich"},
 }
 EVERYWHERE = {"roost.client", "roost.service", "roost.placement", "roost.cluster", "roost.v1", "grpc"}

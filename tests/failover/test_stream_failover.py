@@ -25,7 +25,7 @@ KILLS = 3
 CALLERS = 6
 NAMES = ("worker-1", "worker-2", "worker-3")
 WORKERS = len(NAMES)
-ENGINES = {"simulated": (), "llamacpp": (pytest.mark.theory,)}  # marks by engine; the container tests also migrate a real model
+ENGINES = {"simulated": (), "exact": (pytest.mark.theory,)}  # marks by engine; the container tests also migrate a real model
 SETTINGS: tuple[GenerateOptions, ...] = (
     {"max_tokens": 300},
     {"max_tokens": 300, "temperature": 0.8, "seed": 5},
@@ -41,9 +41,9 @@ options = { time_scale = 100.0, tier = "network-100gbe" }
 """
 TINY = """
 [models.story]
-engine = "llamacpp"
+exact = true
 source = "path:{path}"
-limits = {{ context_tokens = 512, parallel = 4 }}
+limits = {{ context_tokens = 512 }}
 """
 
 

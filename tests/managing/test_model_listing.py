@@ -6,8 +6,7 @@ from foreground import eventually
 from managed_cluster import managed_cluster
 from tiny_gguf import write_tiny_gguf
 
-from roost.cluster.models.builtin_models import EXTENDED
-from roost.worker.engines.gguf.installed import runnable_builtin_catalogue
+from roost.cluster.models.builtin_models import EXTENDED, marked_builtin_catalogue
 
 
 @pytest.mark.slow
@@ -29,4 +28,4 @@ def test_an_unusable_model_is_marked_and_an_unbuilt_quantization_has_its_stated_
 
 
 def test_a_workers_default_list_has_the_marker_by_which_older_schedulers_hide_its_simulated_models():
-    assert EXTENDED in runnable_builtin_catalogue()
+    assert EXTENDED in marked_builtin_catalogue()

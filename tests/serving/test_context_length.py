@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from engine_subjects import needs_cyllama, needs_xllamacpp
+from engine_subjects import needs_xllamacpp
 from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, needs, ok
 from installed_servers import SEARCH_PATH, eventually
 from recipe_makers import estimate_file_memory, fitted_spec
@@ -51,7 +51,7 @@ def resident(roost):
     "keys",
     [
         pytest.param("", id="llama-server"),
-        pytest.param("exact = true", id="llamacpp", marks=needs_cyllama),
+        pytest.param("exact = true", id="exact"),
         pytest.param(
             f'preset = "llama.cpp"\noptions.env.PATH = "{SEARCH_PATH}"', id="preset", marks=[needs("llama-server"), ONE_AT_A_TIME]
         ),
@@ -144,7 +144,7 @@ def test_a_grown_context_serves_grpc_and_outlasts_a_reload(file, tmp_path):
         assert roost.sizes()["m"] == grown[0] > roost.sizes()["other"]
 
 
-@needs_cyllama
+@needs_xllamacpp
 def test_growth_changes_neither_the_text_nor_the_fingerprint_of_an_exact_model(file, tmp_path):
     catalogue = entry(file, keys="exact = true") + entry(file, "fixed", "exact = true\nlimits.context_tokens = 2048")
     with example_cluster(tmp_path, catalogue, "--memory", "2GB") as roost, roost.cluster.worker(WORKER) as stub:
@@ -160,7 +160,7 @@ def test_growth_changes_neither_the_text_nor_the_fingerprint_of_an_exact_model(f
         assert grown[1]
 
 
-@pytest.mark.parametrize("keys", ["", pytest.param("exact = true", marks=needs_cyllama)])
+@pytest.mark.parametrize("keys", ["", "exact = true"])
 def test_an_oversized_max_tokens_is_lowered_and_a_named_context_stays(file, tmp_path, keys):
     limits = "limits = { context_tokens = 2048, max_tokens = 5 }"
     with example_cluster(tmp_path, entry(file, keys=f"{keys}\n{limits}")) as roost:

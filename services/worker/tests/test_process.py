@@ -13,7 +13,7 @@ from pathlib import Path
 import fork_server
 import grpc
 import pytest
-from engine_subjects import needs_cyllama
+from engine_subjects import needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import children_running
 from local_cluster import await_port, clean_environment
@@ -104,11 +104,11 @@ def test_a_queued_prompt_is_in_memory_once(models: Path, tmp_path: Path) -> None
     assert prompts * length < taken < 1.6 * prompts * length
 
 
-@needs_cyllama
+@needs_xllamacpp
 def test_a_frozen_engine_process_ends_what_ran_on_it_and_its_model_is_loaded_again(tmp_path: Path) -> None:
     models = tmp_path / "models.toml"
     tiny = write_tiny_gguf(tmp_path / "tiny.gguf")
-    models.write_text(f'[models.tiny]\nengine = "llamacpp"\nsource = "path:{tiny}"\nlimits = {{ context_tokens = 256 }}\n')
+    models.write_text(f'[models.tiny]\nsource = "path:{tiny}"\nlimits = {{ context_tokens = 256 }}\n')
     port = free_port()
     command = [sys.executable, "-m", "roost.worker", "--port", str(port), "--metrics-port", "0", "--coordinator-port", "1"]
     command += ["--models", str(models), "--models-dir", str(tmp_path), "--engine-silence", "1"]
@@ -137,7 +137,7 @@ def test_a_frozen_engine_process_ends_what_ran_on_it_and_its_model_is_loaded_aga
 
 def engine_processes(worker: int) -> list[int]:
     """The worker's children that hold a model."""
-    return children_running(worker, "llamacpp.child")
+    return children_running(worker, "llama_server.child")
 
 
 def test_a_port_in_use_exits_with_code_two_and_one_line(models: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.chat import Prompt
+from roost.worker.engines.context import EngineContext
 from roost.worker.engines.interface import (
     Engine,
     GeneratedToken,
@@ -23,7 +24,6 @@ from roost.worker.engines.interface import (
     Sampling,
 )
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
-from roost.worker.engines.llamacpp.engine import LlamaCppEngine
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.simulated.engine import SimulatedEngine
 from roost.worker.model_files.store.model_store import ModelStore
@@ -41,7 +41,6 @@ SETTINGS = {
     "sampled with penalties": replace(SAMPLED, presence_penalty=0.5, frequency_penalty=0.3, repeat_penalty=1.2),
 }
 
-needs_cyllama = pytest.mark.skipif(importlib.util.find_spec("cyllama") is None, reason="cyllama is not installed (the extra `llamacpp`)")
 
 needs_xllamacpp = pytest.mark.skipif(
     importlib.util.find_spec("xllamacpp") is None, reason="xllamacpp is not installed (the extra `llamacpp`)"
@@ -77,13 +76,9 @@ def resume_from(tokens: list[GeneratedToken], fingerprint: str, policy: ResumePo
     return Resume(len(tokens), ids, "".join(token.text for token in tokens), fingerprint, policy)
 
 
-def llamacpp_spec(path: Path, **changes: object) -> ModelSpec:
-    values = {"name": "tiny", "engine": "llamacpp", "source": f"path:{path}", "size_bytes": 1_000_000, "context_tokens": CONTEXT_TOKENS}
-    return ModelSpec(**{**values, "max_parallel": 2, **changes})  # type: ignore[arg-type]  # the dataclass checks its fields
-
-
 def llama_server_spec(path: Path, **changes: object) -> ModelSpec:
-    return llamacpp_spec(path, engine="llama-server", **changes)
+    values = {"name": "tiny", "engine": "llama-server", "source": f"path:{path}", "size_bytes": 1_000_000, "context_tokens": CONTEXT_TOKENS}
+    return ModelSpec(**{**values, "max_parallel": 2, **changes})  # type: ignore[arg-type]  # the dataclass checks its fields
 
 
 def openai_spec(address: str, name: str = SERVED_NAME, **options: str | float) -> ModelSpec:
@@ -96,23 +91,17 @@ def simulated_spec(**changes: object) -> ModelSpec:
     return ModelSpec(**{**values, "max_parallel": 2, **changes})  # type: ignore[arg-type]  # the dataclass checks its fields
 
 
-def llamacpp_engine(folder: Path) -> LlamaCppEngine:
-    return LlamaCppEngine(ModelStore(Catalogue(), folder))
+def llama_server_engine(folder: Path, catalogue: Catalogue | None = None, **settings) -> LlamaServerEngine:
+    return LlamaServerEngine(EngineContext(files=ModelStore(catalogue or Catalogue(), folder), **settings))
 
 
 def llama_server_subject(tiny: Path, folder: Path) -> Subject:
-    subject = llamacpp_subject(tiny, folder)
-    bad = tuple(replace(spec, engine="llama-server") for spec in subject.bad_specs)
-    return Subject(lambda: LlamaServerEngine(ModelStore(Catalogue(), folder)), llama_server_spec(tiny), bad)
-
-
-def llamacpp_subject(tiny: Path, folder: Path) -> Subject:
     wrong = folder / "wrong.gguf"
     wrong.write_bytes(b"this is no model")
     broken = folder / "broken.gguf"
     broken.write_bytes(tiny.read_bytes()[:200_000])
-    bad = tuple(llamacpp_spec(path) for path in (folder / "missing.gguf", wrong, broken, folder))
-    return Subject(lambda: llamacpp_engine(folder), llamacpp_spec(tiny), bad)
+    bad = tuple(llama_server_spec(path) for path in (folder / "missing.gguf", wrong, broken, folder))
+    return Subject(lambda: llama_server_engine(folder), llama_server_spec(tiny), bad)
 
 
 def openai_subject(address: str) -> Subject:
@@ -127,5 +116,5 @@ def openai_subject(address: str) -> Subject:
 
 
 def simulated_subject() -> Subject:
-    unreadable = ModelSpec("sim", "llamacpp", "path:x.gguf", 1)
+    unreadable = ModelSpec("sim", "llama-server", "path:x.gguf", 1)
     return Subject(lambda: SimulatedEngine(time_scale=0.001), simulated_spec(), (unreadable,))

@@ -50,7 +50,7 @@ def test_simulated_models_are_a_catalogue_of_their_own_with_published_sizes() ->
 def test_an_entry_is_read_whole() -> None:
     text = """
         [models.local]
-        engine = "llamacpp"
+        engine = "llama-server"
         source = "path:~/x.gguf"
         size = "2GiB"
         limits = { context_tokens = 4096, default_max_tokens = 10, max_tokens = 20, parallel = 3 }
@@ -59,7 +59,7 @@ def test_an_entry_is_read_whole() -> None:
     """
     assert parse_catalogue(text, "models.toml").get("local") == ModelSpec(
         name="local",
-        engine="llamacpp",
+        engine="llama-server",
         source="path:~/x.gguf",
         size_bytes=2 * 1024**3,
         context_tokens=4096,
@@ -113,7 +113,7 @@ def test_a_checksum_may_be_written_as_tools_print_it() -> None:
 
 
 def test_a_simulated_model_is_marked_in_the_listing_for_schedulers() -> None:
-    listing = Catalogue([spec("made-up"), spec("real", "llamacpp", "path:x.gguf")]).catalogue_models()
+    listing = Catalogue([spec("made-up"), spec("real", "llama-server", "path:x.gguf")]).catalogue_models()
     assert [(model.name, model.is_simulated) for model in listing] == [("made-up", True), ("real", False)]
 
 
@@ -147,7 +147,7 @@ def test_an_empty_catalogue_is_a_catalogue() -> None:
             '[models.a]\nengine = "simulated"\nsource = "published"\nsize = true',
             "models.toml line 4: models.a.size: must be a whole number",
         ),
-        ('[models.a]\nsource = "ftp:x"\nengine = "llamacpp"\nsize = 1', "models.toml line 2: models.a.source: 'ftp:x' is not a source"),
+        ('[models.a]\nsource = "ftp:x"\nengine = "llama-server"\nsize = 1', "models.toml line 2: models.a.source: 'ftp:x' is not a source"),
         (f"[models.a]\n{SIMULATED}limits = {{ parallel = -1 }}", "models.toml line 5: models.a.limits.parallel: must be 1-1024 (got -1)"),
         (f"[models.a]\n{SIMULATED}[models.a.limits]\n\nmax_tokens = 0", "models.toml line 7: models.a.limits.max_tokens: must be 1-"),
         (f"[models.a]\n{SIMULATED}limits.max_tokens = 9999", "models.toml line 5: models.a.limits.max_tokens: is 9999"),
@@ -186,15 +186,15 @@ def test_an_empty_catalogue_is_a_catalogue() -> None:
         ('[models]\n\na = "x"', "models.toml line 3: models.a: must be a table"),
         (f'[models.""]\n{SIMULATED}', "models.toml line 1: models."),
         (
-            f'[models.b]\n{SIMULATED}\n[models."x.q"]\nengine = "llamacpp"\nsize = 1\nsource = "quantize:y:Q4_0"',
+            f'[models.b]\n{SIMULATED}\n[models."x.q"]\nengine = "llama-server"\nsize = 1\nsource = "quantize:y:Q4_0"',
             "models.toml line 9: models.x.q.source: quantizes 'y', which is not listed",
         ),
         (
-            f'[models.b]\n{SIMULATED}\n[models.q]\nengine = "llamacpp"\nsize = 1\nsource = "quantize:b:Q4_0"',
+            f'[models.b]\n{SIMULATED}\n[models.q]\nengine = "llama-server"\nsize = 1\nsource = "quantize:b:Q4_0"',
             "models.toml line 9: models.q.source: quantizes 'b', which has no GGUF file",
         ),
         (
-            '[models.q]\nengine = "llamacpp"\nsize = 1\nsource = "quantize:b:Q9_9"',
+            '[models.q]\nengine = "llama-server"\nsize = 1\nsource = "quantize:b:Q9_9"',
             "models.toml line 4: models.q.source: 'quantize:b:Q9_9' is not a source",
         ),
         (f"[models.a]\n{SIMULATED}x = 1\n".replace("\n", "\r\n"), "models.toml line 5: models.a.x:"),
@@ -225,18 +225,30 @@ def test_an_oversized_catalogue_is_rejected_unread() -> None:
 
 
 @pytest.mark.parametrize(
-    ("exact", "engine", "parallel"), [("", "llama-server", 4), ("exact = true", "llamacpp", 1), ("exact = false", "llama-server", 4)]
+    ("keys", "is_exact"),
+    [
+        ("", False),
+        ("exact = false", False),
+        ("exact = true", True),
+        ('engine = "llama-server"\nexact = true\ngpus = 0', True),
+        ('engine = "llamacpp"\nlimits.parallel = 8\noptions = { threads = 2, batch_tokens = 64, chat_template = "{{ 1 }}" }', True),
+    ],
 )
-def test_a_gguf_file_runs_on_llama_server_unless_exact_resume_is_required(exact: str, engine: str, parallel: int) -> None:
-    spec = parse_catalogue(f'[models.a]\nsource = "path:x.gguf"\n{exact}', "models.toml").get("a")
-    assert (spec.engine, spec.max_parallel) == (engine, parallel)
+def test_an_exact_model_runs_on_llama_server_with_one_slot_on_the_cpu(keys, is_exact) -> None:
+    spec = parse_catalogue(f'[models.a]\nsource = "path:x.gguf"\n{keys}', "models.toml").get("a")
+    assert (spec.engine, spec.is_exact) == ("llama-server", is_exact)
+    assert (spec.max_parallel, spec.slot_limit, spec.gpus) == ((1, 0, 0) if is_exact else (4, 4, None))
 
 
 @pytest.mark.parametrize(
     ("entry", "error_text"),
     [
         ('source = "path:x.gguf"\nexact = 1', "line 3: models.a.exact: must be true or false"),
-        ('source = "path:x.gguf"\nengine = "llamacpp"\nexact = true', "line 4: models.a.exact:"),
+        ('source = "path:x.gguf"\npreset = "llama.cpp"\nexact = true', "line 4: models.a.exact:"),
+        ('source = "http://host/v1#m"\nexact = true', "line 3: models.a.exact:"),
+        ('source = "path:x.gguf"\nexact = true\ngpus = 1', "line 4: models.a.gpus:"),
+        ('source = "path:x.gguf"\nexact = true\noptions.n_gpu_layers = 1', "models.a.options.n_gpu_layers:"),
+        ('source = "path:x.gguf"\nexact = true\noptions.speculative = "ngram-mod"', "models.a.options.speculative:"),
         ('source = "published"', "line 1: models.a.engine: is missing"),
         ('source = "path:x.gguf"\noptions = { flash_attn = "yes" }', "options.flash_attn: must be one of auto, on, off"),
     ],

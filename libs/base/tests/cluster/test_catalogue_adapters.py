@@ -10,9 +10,6 @@ source = "llama.gguf"
 aliases = ["chat"]
 limits = { context_tokens = 512, parallel = 3 }
 min_copies = 1
-[models.exact]
-source = "llama.gguf"
-exact = true
 [models.embedder]
 source = "bert.gguf"
 options.pooling = "mean"
@@ -39,7 +36,6 @@ def test_an_adapter_takes_the_engine_and_limits_of_a_base_that_is_listed_later_b
         ('base = "lama"\nsource = "a.gguf"', "base"),
         ('base = "bot"\nsource = "a.gguf"', "base"),
         ('base = 3\nsource = "a.gguf"', "base"),
-        ('base = "exact"\nsource = "a.gguf"', "base"),
         ('base = "embedder"\nsource = "a.gguf"', "base"),
         ('base = "speech"\nsource = "path:a"', "base"),
         ('base = "llama"', "source"),

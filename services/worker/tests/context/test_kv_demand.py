@@ -4,7 +4,7 @@ import asyncio
 import math
 
 import pytest
-from engine_subjects import needs_cyllama, needs_xllamacpp
+from engine_subjects import needs_xllamacpp
 from recipe_makers import fitted_spec
 from server_worker import eventually, ready, worker_with
 from structlog.testing import capture_logs
@@ -99,7 +99,7 @@ async def test_a_high_limit_costs_no_memory_up_front(file, tmp_path):
         assert (ready(running), running.runtime.core.loads) == ({"a", "b"}, 2)
 
 
-@pytest.mark.parametrize("keys", ["", pytest.param('engine = "llamacpp"', marks=needs_cyllama)])
+@pytest.mark.parametrize("keys", ["", "exact = true"])
 @pytest.mark.sweep(1)
 async def test_an_answer_that_outgrows_the_cache_goes_on_after_a_restart_that_evicts(file, tmp_path, keys):
     catalogue = entries(file, "a", keys) + entries(file, "b")

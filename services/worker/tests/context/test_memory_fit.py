@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import tiny_gguf
-from engine_subjects import llamacpp_spec, needs_cyllama, needs_xllamacpp
+from engine_subjects import llama_server_spec, needs_xllamacpp
 from hypothesis import given
 from hypothesis import strategies as st
 from recipe_makers import estimate_file_memory, fitted_spec
@@ -18,10 +18,8 @@ from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_c
 from roost.service.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.gguf.memory import estimate_memory, kv_cache_bytes
+from roost.worker.engines.gguf.memory import kv_cache_bytes
 from roost.worker.engines.interface import Sampling
-from roost.worker.engines.llama_server.model import LlamaServerModel
-from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.recipes.facts import Machine
@@ -31,7 +29,7 @@ MB = 1_000_000
 
 
 def spec(**changes: object) -> ModelSpec:
-    return llamacpp_spec(Path("/m.gguf"), **{"size_bytes": 0, "max_parallel": 8, **changes})
+    return llama_server_spec(Path("/m.gguf"), **{"size_bytes": 0, "max_parallel": 8, **changes})
 
 
 def recipes_of(entries, folder):
@@ -123,7 +121,6 @@ def test_the_cache_is_layers_times_heads_times_tokens() -> None:
     assert kv_cache_bytes(wide, 1) == 256 * 18 * (256 + 128) * 2
     by_layer = shape(block_count=3, embedding_length=64, attention__head_count=8, attention__head_count_kv=Array(3, (2, 0, 1)))
     assert kv_cache_bytes(by_layer, 256) == 256 * 3 * 16 * 2
-    assert estimate_memory(shape(), weights_bytes=7, context_tokens=256, batch_tokens=64).weights == 7
 
 
 def test_the_file_header_gives_the_models_shape_and_context_length(tiny: Path) -> None:
@@ -152,11 +149,9 @@ def test_a_sharded_model_counts_all_its_shards(tmp_path: Path) -> None:
 def test_a_catalogue_without_sizes_is_completed_by_its_files(tiny: Path, tmp_path: Path) -> None:
     text = f"""
 [models.here]
-engine = "llamacpp"
 source = "path:{tiny}"
 limits = {{ context_tokens = 256, parallel = 2 }}
 [models.later]
-engine = "llamacpp"
 source = "path:later.gguf"
 limits = {{ context_tokens = 256 }}
 """
@@ -174,12 +169,12 @@ limits = {{ context_tokens = 256 }}
 
 
 def test_the_default_context_is_the_training_context(tiny: Path) -> None:
-    stated = [ModelSpec("m", "llama-server", f"path:{tiny}"), llamacpp_spec(tiny, context_tokens=4096)]
+    stated = [ModelSpec("m", "llama-server", f"path:{tiny}"), llama_server_spec(tiny, context_tokens=4096)]
     assert [fitted_spec(entry, tiny).context_tokens for entry in stated] == [tiny_gguf.CONTEXT_TOKENS, 4096]
 
 
 def test_a_context_is_shortened_to_leave_memory_for_its_process(tiny: Path) -> None:
-    entry = llamacpp_spec(tiny, context_tokens=8192, max_parallel=1)
+    entry = llama_server_spec(tiny, context_tokens=8192, max_parallel=1)
     whole = estimate_file_memory(tiny, entry).total(1)
     for share in (0.80, 0.85, 0.90, 0.95, 0.99):
         budget = int(share * whole)
@@ -191,27 +186,24 @@ def test_a_context_is_shortened_to_leave_memory_for_its_process(tiny: Path) -> N
 
 def test_an_invalid_file_leaves_the_entry_unchanged(tmp_path: Path) -> None:
     (tmp_path / "m.gguf").write_bytes(b"GGUF")
-    entry = llamacpp_spec(tmp_path / "m.gguf")
+    entry = llama_server_spec(tmp_path / "m.gguf")
     assert recipes_of([entry], tmp_path)[entry.name].spec == entry
 
 
-@needs_cyllama
 @needs_xllamacpp
 @pytest.mark.slow
-@pytest.mark.parametrize("engine_name", ["llamacpp", "llama-server"])
 @pytest.mark.parametrize(
     ("context_tokens", "parallel"),
     [pytest.param(512, 1, marks=pytest.mark.theory), (2048, 4), pytest.param(16_384, 2, marks=pytest.mark.theory)],
 )
 @pytest.mark.sweep(1)
-async def test_a_real_model_uses_the_memory_it_is_charged(engine_name: str, context_tokens: int, parallel: int) -> None:
+async def test_a_real_model_uses_the_memory_it_is_charged(context_tokens: int, parallel: int) -> None:
     path = Path("~/.cache/roost/models/gemma3-270m-q4-k-m.gguf").expanduser()  # noqa: ASYNC240 - one call
     if not path.is_file():
         pytest.skip("the demonstration model has not been prepared")
-    entry = llamacpp_spec(path, engine=engine_name, context_tokens=context_tokens, max_parallel=parallel)
-    engine = build_engines(EngineContext(files=ModelStore(Catalogue(), path.parent)))[engine_name]
+    entry = llama_server_spec(path, context_tokens=context_tokens, max_parallel=parallel)
+    engine = build_engines(EngineContext(files=ModelStore(Catalogue(), path.parent)))["llama-server"]
     model = await engine.load(entry)
-    assert isinstance(model, LlamaCppModel | LlamaServerModel)
     async with aclosing(model.generate("the quick brown fox " * 60, Sampling(max_tokens=2))) as events:
         async for _ in events:
             pass

@@ -19,7 +19,7 @@ from roost.worker.settings import WorkerSettings
 
 BASES = {
     "llama-server": {"source": "hf:org/repo/m.gguf"},
-    "llamacpp": {"source": "hf:org/repo/m.gguf", "exact": True},
+    "exact": {"source": "hf:org/repo/m.gguf", "exact": True},
     "command": {"source": "hf:org/repo", "preset": "vllm"},
     "openai": {"source": "https://provider.example/v1#m"},
     "simulated": {"engine": "simulated", "source": "published", "size": 1},

@@ -16,8 +16,6 @@ from engine_subjects import (
     SERVED_NAME,
     Subject,
     llama_server_subject,
-    llamacpp_subject,
-    needs_cyllama,
     needs_xllamacpp,
     openai_subject,
     simulated_subject,
@@ -46,7 +44,6 @@ def completions_server(tiny_model: Path) -> Iterator[str]:
 @pytest.fixture(
     params=[
         "simulated",
-        pytest.param("llamacpp", marks=needs_cyllama),
         pytest.param("llama-server", marks=needs_xllamacpp),
         "openai",
     ]
@@ -55,8 +52,6 @@ def subject(request: pytest.FixtureRequest, tmp_path: Path) -> Subject:
     """Each engine in turn."""
     if request.param == "simulated":
         return simulated_subject()
-    if request.param == "llamacpp":
-        return llamacpp_subject(request.getfixturevalue("tiny_model"), tmp_path)
     if request.param == "llama-server":
         return llama_server_subject(request.getfixturevalue("tiny_model"), tmp_path)
     return openai_subject(request.getfixturevalue("completions_server"))

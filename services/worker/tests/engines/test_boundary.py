@@ -17,7 +17,7 @@ from roost.worker.execution.runtime import Runtime
 
 BROKEN = """
 [models.pk]
-engine = "llamacpp"
+engine = "llama-server"
 source = "package:json"
 size = "1MB"
 
@@ -97,7 +97,7 @@ async def test_a_catalogue_of_broken_entries_leaves_the_worker_alive(tmp_path: P
 
 
 async def test_a_missing_file_counts_as_a_failed_load(tmp_path: Path) -> None:
-    (tmp_path / "models.toml").write_text(f'[models.gone]\nengine = "llamacpp"\nsource = "{tmp_path}/gone.gguf"\nsize = "1MB"\n')
+    (tmp_path / "models.toml").write_text(f'[models.gone]\nengine = "llama-server"\nsource = "{tmp_path}/gone.gguf"\nsize = "1MB"\n')
     async with asyncio.timeout(HANG_TIMEOUT_S), worker(settings_for(models=tmp_path / "models.toml")) as running:
         await assert_load_fails(running.runtime, "gone")
         assert running.registry.get_sample_value("roost_model_loads_total", {"model": "gone", "result": "failed"}) == 1

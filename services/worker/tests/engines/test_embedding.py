@@ -9,17 +9,14 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
-from engine_subjects import API_KEY, llama_server_spec, needs_xllamacpp, openai_spec
+from engine_subjects import API_KEY, llama_server_engine, llama_server_spec, needs_xllamacpp, openai_spec
 
-from roost.cluster.catalogue import Catalogue
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import InvalidField
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import Engine, Finished, GeneratedToken, PrefillDone, PrefillProgress, Sampling
-from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.openai.embedding import embedding_body, read_embeddings
 from roost.worker.engines.openai.engine import OpenAIEngine
-from roost.worker.model_files.store.model_store import ModelStore
 
 CATS = Embedding(("the cat sat", "dog", "the cat sat"))
 
@@ -40,7 +37,7 @@ async def numbers(engine: Engine, spec: object, embedding: Embedding = CATS) -> 
 
 @needs_xllamacpp
 async def test_both_engines_embed_texts_alike(tiny_model: Path, completions_server: str, tmp_path: Path) -> None:
-    here = LlamaServerEngine(ModelStore(Catalogue(), tmp_path))
+    here = llama_server_engine(tmp_path)
     own, read = await numbers(here, llama_server_spec(tiny_model))
     elsewhere, remote_tokens = await numbers(OpenAIEngine(environment={"TEST_KEY": API_KEY}), openai_spec(completions_server))
     assert [len(one) for one in own] == [64, 64, 64]
@@ -55,8 +52,8 @@ async def test_both_engines_embed_texts_alike(tiny_model: Path, completions_serv
 async def test_an_input_has_the_same_embedding_alone_and_batched_with_shorter_ones(tiny_model: Path, tmp_path: Path, pooling: str) -> None:
     spec = llama_server_spec(tiny_model, options={"pooling": pooling}, max_parallel=4)
     text = "the cat sat on the mat " * 4
-    (alone,), _ = await numbers(LlamaServerEngine(ModelStore(Catalogue(), tmp_path)), spec, Embedding((text,)))
-    among, _ = await numbers(LlamaServerEngine(ModelStore(Catalogue(), tmp_path)), spec, Embedding(("dog", text, "a cat", "the dog sat")))
+    (alone,), _ = await numbers(llama_server_engine(tmp_path), spec, Embedding((text,)))
+    among, _ = await numbers(llama_server_engine(tmp_path), spec, Embedding(("dog", text, "a cat", "the dog sat")))
     assert among[1] == pytest.approx(alone, abs=1e-3)
 
 

@@ -1,4 +1,4 @@
-"""What every engine must do: one suite for the simulated, the llamacpp and the openai engine (the last against a real server)."""
+"""What every engine must do: one suite for the simulated, the llama-server and the openai engine (the last against a real server)."""
 
 from __future__ import annotations
 

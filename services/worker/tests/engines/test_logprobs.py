@@ -3,38 +3,15 @@
 from __future__ import annotations
 
 import json
-import math
 
 import pytest
 from completion_events import read_event
-from hypothesis import given
-from hypothesis import strategies as st
 
 from roost.worker.engines.interface import Sampling
-from roost.worker.engines.logprobs import logprobs_delta, top_logprobs
 from roost.worker.engines.openai.dialects import completion_body
 from roost.worker.engines.openai.wire import request_body
 
-LETTERS = "abcdefgh"
 LIKELY = {"token": " hi", "logprob": -0.5, "bytes": [32, 104, 105], "top_logprobs": []}
-
-
-@given(st.lists(st.floats(-50, 50), min_size=1, max_size=8), st.integers(0, 20))
-def test_probabilities_add_up_to_one_and_the_likeliest_come_first(logits: list[float], top: int) -> None:
-    own, likely = top_logprobs(logits, 0, top)
-    assert own == pytest.approx(logits[0] - math.log(sum(map(math.exp, logits))), abs=1e-6)
-    assert [logprob for _, logprob in likely] == sorted([logprob for _, logprob in likely], reverse=True)
-    assert len(likely) == min(top, len(logits))
-    assert sum(math.exp(top_logprobs(logits, token, 0)[0]) for token in range(len(logits))) == pytest.approx(1)
-
-
-def test_a_token_carries_its_more_likely_alternatives() -> None:
-    entries = json.loads(logprobs_delta([0.0, math.log(2), math.log(5)], 0, 2, LETTERS.__getitem__))["logprobs"]
-    assert [(one["token"], one["bytes"], round(math.exp(one["logprob"]), 3)) for one in (*entries, *entries[0]["top_logprobs"])] == [
-        ("a", [97], 0.125),
-        ("c", [99], 0.625),
-        ("b", [98], 0.25),
-    ]
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import json
 
 import psutil
 import pytest
-from engine_subjects import needs_cyllama, needs_xllamacpp
+from engine_subjects import needs_xllamacpp
 from server_worker import complete, processes_of, stand_in, worker_with
 from tiny_gguf import write_tiny_gguf
 
@@ -44,7 +44,7 @@ async def test_a_started_server_gets_the_cores_and_spins_briefly_unless_its_entr
         assert (environment["THREADS"], environment["OMP_WAIT_POLICY"], "GOMP_SPINCOUNT" in environment) == ("6", policy, not keys)
 
 
-@needs_cyllama
+@needs_xllamacpp
 async def test_an_exact_model_gives_the_same_numbers_on_any_number_of_cores(tmp_path):
     entry, found = f'[models.m]\nsource = "path:{write_tiny_gguf(tmp_path / "m.gguf", trained=2048)}"\nexact = true', []
     for settings in ({"threads": 1}, {}, {"local_workers": 2}, {"threads": 2}):

@@ -164,7 +164,6 @@ async def test_a_file_that_is_downloaded_during_the_load_gets_its_memory_first(t
 
 @pytest.mark.parametrize("size", ["", 'size = "1MB"'])
 async def test_a_model_that_is_quantized_during_the_load_is_counted_by_its_own_file(tmp_path, install_gpus, size):
-    pytest.importorskip("cyllama")
     gpus = install_gpus(SMALL_CARD, context_bytes=2 * MB)
     small = (
         f'[models.small]\nengine = "llama-server"\nsource = "quantize:base:Q8_0"\nlimits = {{ context_tokens = 512, parallel = 4 }}\n{size}'

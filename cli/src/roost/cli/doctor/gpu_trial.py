@@ -99,7 +99,7 @@ def _trial_catalogue(models: Path | None, model: str, scratch: Path) -> tuple[Pa
     try:
         if models is None:
             model = model or DEFAULT_MODEL
-            scratch.write_text(default_catalogue_text().replace('engine = "llamacpp"', f'engine = "{LLAMA_SERVER}"'), "utf-8")
+            scratch.write_text(default_catalogue_text(), "utf-8")
         catalogue = read_catalogue(models or scratch, "--models")
     except CannotStart as error:
         raise InvalidField("models", str(error)) from error

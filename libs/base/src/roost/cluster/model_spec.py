@@ -27,7 +27,7 @@ from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
 from roost.cluster.worker_state import CatalogueModel
 
 LLAMA_SERVER: Final = "llama-server"
-LLAMACPP: Final = "llamacpp"
+LLAMACPP: Final = "llamacpp"  # in stored entries, recordings and histories: an exact model
 OPENAI: Final = "openai"
 SIMULATED: Final = "simulated"
 COMMAND: Final = "command"
@@ -160,6 +160,7 @@ class ModelSpec:
     - `default_max_tokens`: the output limit for a request that sets none; 0 means `max_tokens` for chats, else at most 128.
     - `max_tokens`: a request's higher output limit is lowered to this.
     - `max_parallel`: the most concurrent generations.
+    - `is_exact`: a request always gets the same text, so it runs alone, on the CPU and without a prompt cache. A failover reruns it.
     - `sha256`: the GGUF file's checksum, or empty.
     - `idle_unload_s`: a worker unloads the model after this idle time; 0.0 keeps it until its memory is needed.
     - `stays_when_idle`: the entry says so, which rules out the worker's default idle time.
@@ -245,6 +246,7 @@ class ModelSpec:
     lacks_priorities: bool = False
     hub_pin: HubPin | None = None
     hub_name: str = field(default="", compare=False)
+    is_exact: bool = False
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")
@@ -378,12 +380,12 @@ class ModelSpec:
     @property
     def has_file(self) -> bool:
         """Whether the model runs from a local GGUF file, which determines its size. False for a LoRA adapter."""
-        return self.engine in GGUF_ENGINES and not self.base
+        return self.engine == LLAMA_SERVER and not self.base
 
     @property
     def is_gguf_adapter(self) -> bool:
         """Whether the entry is a LoRA adapter in a GGUF file, which the worker must have on disk."""
-        return bool(self.base) and self.engine in GGUF_ENGINES
+        return bool(self.base) and self.engine == LLAMA_SERVER
 
     @property
     def memory_bytes(self) -> int:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI, ModelSpec
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 
 
@@ -58,14 +58,15 @@ def request_continues(fields: AbstractSet[str], last_role: str = "") -> bool:
     return fields <= _STATELESS_FIELDS and last_role != "assistant"
 
 
-def prefers_rerun(given: Callable[[str], object], engine: str) -> bool:
+def prefers_rerun(given: Callable[[str], object], spec: ModelSpec) -> bool:
     """Return whether a continuation would change a request's output. `given` returns a field's value, or None.
 
-    A continuation restarts the random numbers of a seed, and turns the output into prompt, which most servers do not penalize.
+    A continuation restarts the random numbers of a seed, and turns the output into prompt, which most servers do not penalize. It also
+    rounds differently, which only an exact model minds.
     """
-    if given("seed") not in RANDOM_SEEDS and given("temperature") != 0:
+    if spec.is_exact or (given("seed") not in RANDOM_SEEDS and given("temperature") != 0):
         return True
-    return engine in (COMMAND, OPENAI) and any(given(name) not in (None, neutral) for name, neutral in PENALTIES.items())
+    return spec.engine in (COMMAND, OPENAI) and any(given(name) not in (None, neutral) for name, neutral in PENALTIES.items())
 
 
 def server_continues(continues: Continues, route: Route) -> bool:

@@ -1374,7 +1374,7 @@ class CatalogueModel(_message.Message):
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     engine: _builtins.str
-    """The engine that serves it: "llama-server", "llamacpp", "openai" or "simulated"."""
+    """The engine that serves it: "llama-server", "command", "openai" or "simulated"."""
     size_bytes: _builtins.int
     """Bytes counted against a worker's memory budget. 0: none, because it is served remotely."""
     simulated: _builtins.bool

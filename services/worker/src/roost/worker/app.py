@@ -17,6 +17,7 @@ from prometheus_client import CollectorRegistry
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.gpu_status import GPU_LOST, GPU_OFF, GpuStatus
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
+from roost.cluster.models.builtin_models import marked_builtin_catalogue
 from roost.cluster.models.replica_names import model_of
 from roost.cluster.readiness import READY, READY_SERVICE
 from roost.cluster.sizes import format_size
@@ -53,7 +54,6 @@ from roost.worker.control.schedulers.reporter import Clocks, Reporter
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
 from roost.worker.engines import boundary
-from roost.worker.engines.gguf.installed import runnable_builtin_catalogue
 from roost.worker.engines.interface import Engine, ServerLoad
 from roost.worker.execution.kv_transfer import KvTransfer
 from roost.worker.execution.restart import MIGRATION_TIMEOUT_S
@@ -108,7 +108,7 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
 
     `engines` replaces the built-in engines, by name. Raises CannotStart (PortTaken if a port is in use) before listening.
     """
-    default = Catalogue if settings.adopt else runnable_builtin_catalogue
+    default = Catalogue if settings.adopt else marked_builtin_catalogue
     check, names = EntryCheck(settings), HubNames(settings.models_dir, os.environ)
     file = CatalogueFile(settings.models, MODELS_VARIABLE, default=default, worker=settings.name, check=check, resolver=names)
     cluster = ClusterEntries(settings, file, check)

@@ -6,12 +6,3 @@ from typing import Final
 
 ByteChunks = tuple[bytes, ...]  # no chunk is empty
 CHUNK_BYTES: Final = 1024 * 1024  # 1/16 of the gRPC message limit; small enough to copy or hash without blocking the event loop
-
-
-def split_at(pieces: ByteChunks, at: int) -> tuple[ByteChunks, ByteChunks]:
-    """Split the chunks at byte offset `at`, copying at most one chunk."""
-    for number, piece in enumerate(pieces):
-        if at < len(piece):
-            return (*pieces[:number], piece[:at]) if at else pieces[:number], (piece[at:], *pieces[number + 1 :])
-        at -= len(piece)
-    return pieces, ()

@@ -13,17 +13,15 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from engine_subjects import events_of, llama_server_spec, needs_xllamacpp, tokens_in
+from engine_subjects import events_of, llama_server_engine, llama_server_spec, needs_xllamacpp, tokens_in
 from tiny_gguf import write_tiny_gguf
 
-from roost.cluster.catalogue import Catalogue
 from roost.cluster.chat import Chat, ChatMessage, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
 from roost.worker.engines.interface import Finished, PrefillDone, Resume, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.llama_server.model import LlamaServerModel
 from roost.worker.engines.openai.dialects import BATCHED, completion_body, remaining_sampling
-from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = needs_xllamacpp
 LONG = Sampling(max_tokens=200)
@@ -31,7 +29,7 @@ LONG = Sampling(max_tokens=200)
 
 @pytest.fixture
 async def engine(tmp_path: Path) -> AsyncIterator[LlamaServerEngine]:
-    engine = LlamaServerEngine(ModelStore(Catalogue(), tmp_path), stall_timeout_s=1.0)
+    engine = llama_server_engine(tmp_path, stall_timeout_s=1.0)
     yield engine
     await engine.close()
 

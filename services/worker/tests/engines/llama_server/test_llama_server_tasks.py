@@ -14,7 +14,7 @@ from typing import Any
 
 import gguf
 import pytest
-from engine_subjects import llama_server_spec, needs_xllamacpp
+from engine_subjects import llama_server_engine, llama_server_spec, needs_xllamacpp
 from recipe_makers import fitted_spec
 from stub_hub import stub_hub
 from tiny_encoders import write_tiny_bert, write_tiny_projector
@@ -23,7 +23,6 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.llama_server.model import LlamaServerModel
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.model_files.store.model_store import ModelStore
@@ -39,7 +38,7 @@ class Served:
     model: LlamaServerModel
 
     def __init__(self, folder: Path) -> None:
-        self.engine = LlamaServerEngine(ModelStore(Catalogue(), folder))
+        self.engine = llama_server_engine(folder)
 
     async def load(self, path: Path, parallel: int = 4, **options: str | int) -> None:
         self.spec = llama_server_spec(path, options=options, max_parallel=parallel)

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from engine_subjects import events_of, llama_server_spec, needs_xllamacpp, text_in
+from engine_subjects import events_of, llama_server_engine, llama_server_spec, needs_xllamacpp, text_in
 
-from roost.cluster.catalogue import Catalogue
 from roost.cluster.chat import Chat, ChatMessage
 from roost.worker.engines.interface import Exported, PrefillDone, Resume, Sampling
-from roost.worker.engines.llama_server.engine import LlamaServerEngine
-from roost.worker.model_files.store.model_store import ModelStore
 
 
 @needs_xllamacpp
 async def test_a_conversation_resumes_from_another_servers_kv_cache(tiny_model: Path, tmp_path: Path) -> None:
     """Up to 64 words are in flight before migration and are prefilled again per character, so the prompt must be longer than that."""
-    engine = LlamaServerEngine(ModelStore(Catalogue(), tmp_path))
+    engine = llama_server_engine(tmp_path)
     chat, sampling = Chat((ChatMessage("user", "the cat sat on the mat " * 11),)), Sampling(max_tokens=120)
     try:
         first, second = [await engine.load(llama_server_spec(tiny_model, context_tokens=512)) for _ in range(2)]

@@ -16,7 +16,7 @@ REPLIES_BEFORE_IT_LOGS = """
 import sys, time
 from roost.worker.engines.process.child_pipe import Pipe
 pipe = Pipe()
-pipe.first()
+pipe.receive()
 pipe.send({"is": "load_failed", "why": "the server did not start"})
 for character in "error: the chat template does not parse\\nexiting due to an error":
     time.sleep(0.002)

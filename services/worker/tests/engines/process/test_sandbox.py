@@ -5,17 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from engine_subjects import GREEDY, events_of, llama_server_spec, llamacpp_spec, needs_cyllama, needs_xllamacpp, text_in
+from engine_subjects import GREEDY, events_of, llama_server_engine, llama_server_spec, needs_xllamacpp, text_in
 
-from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.worker.engines.llama_server.engine import LlamaServerEngine
-from roost.worker.engines.llamacpp.engine import LlamaCppEngine
 from roost.worker.engines.process.sandbox import MAX_OPEN_FILES, filter_environment, sandboxed_command
-from roost.worker.model_files.store.model_store import ModelStore
 
 OVER_FILES = 0b110
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what rights a process has")
@@ -41,16 +36,8 @@ def check_rights(pid: int) -> None:
     assert int(files[4]) <= MAX_OPEN_FILES
 
 
-@pytest.mark.parametrize(
-    ("kind", "spec_of"),
-    [
-        pytest.param(LlamaCppEngine, llamacpp_spec, marks=needs_cyllama),
-        pytest.param(LlamaServerEngine, llama_server_spec, marks=needs_xllamacpp),
-    ],
-)
+@needs_xllamacpp
 async def test_a_model_process_has_no_secrets_and_few_privileges(
-    kind: type[LlamaCppEngine | LlamaServerEngine],
-    spec_of: Callable[[Path], ModelSpec],
     tiny_model: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -58,8 +45,8 @@ async def test_a_model_process_has_no_secrets_and_few_privileges(
     monkeypatch.setenv("MY_PROVIDERS_KEY", "secret-1")
     monkeypatch.setenv("HTTPS_PROXY", "http://user:secret-2@proxy")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    engine = kind(ModelStore(Catalogue(), tmp_path))
-    model = await engine.load(spec_of(tiny_model))
+    engine = llama_server_engine(tmp_path)
+    model = await engine.load(llama_server_spec(tiny_model))
     try:
         check_rights(model.pid)
         assert text_in(await events_of(model, "the cat sat", GREEDY))

@@ -12,14 +12,15 @@ from pathlib import Path
 
 import pytest
 import tiny_llama
-from engine_subjects import events_of, needs_cyllama, text_in
+from engine_subjects import events_of, needs_xllamacpp, text_in
 from stub_hub import StubHub, stub_hub
 from tiny_llama import TinyLlama
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField, ModelLoadFailed
+from roost.worker.engines.context import EngineContext
 from roost.worker.engines.interface import Sampling
-from roost.worker.engines.llamacpp.engine import LlamaCppEngine
+from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.model_files.convert.llama_shape import llama_shape
 from roost.worker.model_files.convert.model_config import UnsupportedModel
 from roost.worker.model_files.convert.pre_tokenizer import RULES, pre_tokenizer
@@ -28,7 +29,7 @@ from roost.worker.model_files.store.model_store import ModelStore
 
 SOURCE = "hf:someone/tiny"
 PROMPT = "the cat sat on the mat and looked at the dog, which slept on"
-SPEC = ModelSpec("tiny", "llamacpp", SOURCE, context_tokens=256)
+SPEC = ModelSpec("tiny", "llama-server", SOURCE, context_tokens=256)
 
 
 @pytest.fixture
@@ -50,7 +51,7 @@ def ignore(_: str) -> None: ...
 
 
 @pytest.mark.slow
-@needs_cyllama
+@needs_xllamacpp
 @pytest.mark.parametrize(
     ("model", "parts"),
     [(TinyLlama(seed=9), 1), (TinyLlama(seed=148, rule="llama-bpe", is_tied=False, rope=tiny_llama.LLAMA_3_ROPE), 3)],
@@ -59,7 +60,7 @@ def ignore(_: str) -> None: ...
 async def test_a_converted_model_matches_the_reference_implementation(model: TinyLlama, parts: int, hub: StubHub, tmp_path: Path) -> None:
     """The seeds give a clear margin to the top token, because the engine computes in 8 bits and the reference in 32."""
     publish(hub, model.files(parts=parts))
-    loaded = await LlamaCppEngine(store(hub, tmp_path)).load(SPEC)
+    loaded = await LlamaServerEngine(EngineContext(files=store(hub, tmp_path))).load(SPEC)
     output = text_in(await events_of(loaded, PROMPT, Sampling(max_tokens=10)))
     await loaded.close()
     assert output == model.answer(PROMPT, 10)
@@ -176,4 +177,4 @@ def test_a_pre_tokenizer_must_match_a_known_one_exactly(rule: str) -> None:
 @pytest.mark.parametrize("source", ["hf:someone", "hf:someone/tiny.gguf", "hf:someone/tiny/", "hf:someone/tiny/config.json", "hf:a/b@"])
 def test_a_source_that_is_neither_a_file_nor_a_repository_is_rejected(source: str) -> None:
     with pytest.raises(InvalidField, match="hf:ORG/REPO"):
-        ModelSpec("tiny", "llamacpp", source)
+        ModelSpec("tiny", "llama-server", source)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import importlib.util
 import os
 import subprocess
 import sys
@@ -14,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import tiny_gguf
-from engine_subjects import events_of, llamacpp_spec, needs_cyllama, text_in
+from engine_subjects import events_of, llama_server_spec, needs_xllamacpp, text_in
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed, UnknownModel
@@ -34,11 +33,11 @@ ALLOWED = AllowedPackages(
 
 
 def brought(path: Path, sha256: str = "") -> ModelSpec:
-    return ModelSpec("mine", "llamacpp", f"path:{path}", 1000, sha256=sha256)
+    return ModelSpec("mine", "llama-server", f"path:{path}", 1000, sha256=sha256)
 
 
 def packaged(package: str, sha256: str = "", size_bytes: int = 1000) -> ModelSpec:
-    return ModelSpec("packed", "llamacpp", f"package:{package}", size_bytes, sha256=sha256)
+    return ModelSpec("packed", "llama-server", f"package:{package}", size_bytes, sha256=sha256)
 
 
 def ignore(_message: str) -> None:
@@ -128,7 +127,7 @@ def _text(text: bytes) -> bytes:
     return len(text).to_bytes(8, "little") + text
 
 
-@pytest.mark.skipif(importlib.util.find_spec("cyllama") is None, reason="cyllama is not installed")
+@needs_xllamacpp
 def test_an_architecture_unknown_to_the_installed_llama_cpp_is_rejected_before_loading(tmp_path: Path) -> None:
     path, store = tmp_path / "x.gguf", ModelStore(Catalogue(), tmp_path)
     vocabulary = (b"tokenizer.ggml.tokens", 9, (8).to_bytes(4, "little") + (1).to_bytes(8, "little") + _text(b"a"))
@@ -274,7 +273,7 @@ def test_processes_that_prepare_at_once_assemble_once(tmp_path: Path, package: P
         "import sys; from pathlib import Path; from roost.cluster.catalogue import Catalogue, ModelSpec;"
         "from roost.worker.model_files.store.model_store import prepare_models;"
         "from roost.worker.model_files.store.packages import AllowedPackages;"
-        f"spec = ModelSpec('packed', 'llamacpp', 'package:tiny-test-weights', 1000, sha256={DIGEST!r});"
+        f"spec = ModelSpec('packed', 'llama-server', 'package:tiny-test-weights', 1000, sha256={DIGEST!r});"
         "prepare_models(Catalogue([spec]), ['packed'], Path(sys.argv[1]), print, AllowedPackages(['tiny-test-weights']))"
     )
     environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site")}
@@ -316,36 +315,36 @@ def test_preparing_an_unknown_model_names_the_nearest(tmp_path: Path) -> None:
         prepare_models(Catalogue([brought(tmp_path / "x.gguf")]), ["mime"], tmp_path, ignore)
 
 
-@needs_cyllama
+@needs_xllamacpp
 def test_a_failed_quantization_is_an_error_and_leaves_no_files(tmp_path: Path) -> None:
     path = tmp_path / "x.gguf"
     path.write_bytes(GGUF)
-    small = ModelSpec("small", "llamacpp", "quantize:mine:Q4_0", 1000)
+    small = ModelSpec("small", "llama-server", "quantize:mine:Q4_0", 1000)
     with pytest.raises(ModelLoadFailed, match="could not be quantized to Q4_0"):
         ModelStore(Catalogue([brought(path), small]), tmp_path / "models").prepare(small, ignore)
     assert {path.suffix for path in (tmp_path / "models").iterdir()} == {".lock", ".use"}
 
 
-@needs_cyllama
+@needs_xllamacpp
 async def test_a_model_is_quantized_at_its_first_load_and_kept(tmp_path: Path, tiny_model: Path) -> None:
-    base = llamacpp_spec(tiny_model)
-    small = ModelSpec("small", "llamacpp", "quantize:tiny:Q8_0", 1_000_000, context_tokens=128)
+    base = llama_server_spec(tiny_model)
+    small = ModelSpec("small", "llama-server", "quantize:tiny:Q8_0", 1_000_000, context_tokens=128)
     engines = build_engines(EngineContext(files=ModelStore(Catalogue([base, small]), tmp_path)))
-    model = await engines["llamacpp"].load(small)
+    model = await engines["llama-server"].load(small)
     assert text_in(await events_of(model, "the cat", Sampling(max_tokens=5)))
     store = ModelStore(Catalogue([base, small]), tmp_path)
     made = (await store.file_of(small)).stat()
     assert made.st_size < tiny_model.stat().st_size / 2  # noqa: ASYNC240 - one call
-    await engines["llamacpp"].load(small)
+    await engines["llama-server"].load(small)
     assert (await store.file_of(small)).stat() == made
-    await engines["llamacpp"].close()
+    await engines["llama-server"].close()
 
 
-@needs_cyllama
+@needs_xllamacpp
 def test_a_quantized_file_is_rebuilt_when_its_source_is_replaced(tmp_path: Path) -> None:
     path = tiny_gguf.write_tiny_gguf(tmp_path / "tiny.gguf", seed=1)
-    small = ModelSpec("small", "llamacpp", "quantize:tiny:Q8_0", context_tokens=128)
-    store = ModelStore(Catalogue([llamacpp_spec(path), small]), tmp_path)
+    small = ModelSpec("small", "llama-server", "quantize:tiny:Q8_0", context_tokens=128)
+    store = ModelStore(Catalogue([llama_server_spec(path), small]), tmp_path)
     before = store.prepare(small, ignore).read_bytes()
     tiny_gguf.write_tiny_gguf(tmp_path / "other", seed=2).replace(path)
     made = store.prepare(small, ignore)
@@ -358,7 +357,6 @@ def test_the_registry_lists_every_engine_without_side_effects(tmp_path: Path) ->
     assert set(build_engines(EngineContext(files=ModelStore(Catalogue(), tmp_path / "models")))) == {
         "command",
         "llama-server",
-        "llamacpp",
         "openai",
         "simulated",
     }
@@ -378,9 +376,9 @@ async def test_every_shipped_real_model_has_its_stated_size_and_distinct_output(
     catalogue, folder = gemma
     started = time.monotonic()
     engines = build_engines(EngineContext(files=ModelStore(catalogue, folder)))
-    model = await engines["llamacpp"].load(catalogue.get(name))
+    model = await engines["llama-server"].load(catalogue.get(name))
     text = text_in(await events_of(model, "The capital of France is", Sampling(max_tokens=12)))
-    await engines["llamacpp"].close()
+    await engines["llama-server"].close()
     path = await ModelStore(catalogue, folder).file_of(catalogue.get(name))
     size_bytes = path.stat().st_size
     print(name, size_bytes, repr(text), f"{time.monotonic() - started:.1f} s")
@@ -388,8 +386,7 @@ async def test_every_shipped_real_model_has_its_stated_size_and_distinct_output(
     assert size_bytes <= catalogue.get(name).size_bytes <= size_bytes * 1.01
 
 
-def test_without_llama_cpp_the_error_gives_the_install_command() -> None:
-    if importlib.util.find_spec("cyllama") is not None:
-        pytest.skip("cyllama is installed here; the other case cannot be seen")
-    with pytest.raises(ModelLoadFailed, match="package cyllama"):
-        asyncio.run(build_engines(EngineContext(files=ModelStore(Catalogue(), Path())))["llamacpp"].load(llamacpp_spec(Path("x.gguf"))))
+async def test_without_llama_cpp_the_error_names_the_package(monkeypatch, tmp_path) -> None:
+    monkeypatch.setitem(sys.modules, "xllamacpp", None)
+    with pytest.raises(ModelLoadFailed, match="package xllamacpp"):
+        await build_engines(EngineContext(files=ModelStore(Catalogue(), tmp_path)))["llama-server"].load(llama_server_spec(Path("x.gguf")))

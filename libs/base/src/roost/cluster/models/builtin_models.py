@@ -30,6 +30,11 @@ def builtin_catalogue() -> Catalogue:
     return Catalogue(replace(spec, is_builtin=True) for spec in specs)
 
 
+def marked_builtin_catalogue() -> Catalogue:
+    """Return the built-in catalogue as a worker reports it, with the marker by which schedulers of any release recognize it."""
+    return Catalogue([*builtin_catalogue(), MARKER])
+
+
 @cache
 def simulated_names() -> frozenset[str]:
     """Return the names of the built-in simulated models. They are those of real models, such as "mistral-7b"."""

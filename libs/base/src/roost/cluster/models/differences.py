@@ -33,6 +33,7 @@ _KEYS: Final = {
     "max_tokens": "limits.max_tokens",
     "max_parallel": "limits.parallel",
     "slot_limit": "limits.parallel",
+    "is_exact": "exact",
     "confined_to": "the folders that it may use",
 }
 _NOT_COMPARED: Final = (*LIVE_SETTINGS, "options", "can_think", "template_lacks_tools", "spare_tokens", "hub_pin", "hub_name")

@@ -26,7 +26,7 @@ def table_of(spec: ModelSpec, name: str) -> dict[str, Any]:
     own = _variant_of(spec, name)
     limits = {
         "context_tokens": 0 if spec.grows_context else spec.context_tokens,
-        "parallel": 0 if spec.slot_limit else spec.max_parallel,
+        "parallel": 0 if spec.slot_limit or spec.is_exact else spec.max_parallel,
         "max_tokens": 0 if spec.max_tokens in (spec.context_tokens, MAX_CONTEXT_TOKENS) else spec.max_tokens,
         "default_max_tokens": spec.default_max_tokens,
     }
@@ -39,6 +39,7 @@ def table_of(spec: ModelSpec, name: str) -> dict[str, Any]:
     table = {
         "source": spec.source,
         "engine": spec.engine,
+        "exact": spec.is_exact,
         "size": spec.size_bytes,
         "sha256": spec.sha256,
         "aliases": list(own.aliases),
@@ -52,7 +53,7 @@ def table_of(spec: ModelSpec, name: str) -> dict[str, Any]:
         "options": dict(spec.options),
         "request": _stated(request),
     }
-    return _stated(table) | ({} if spec.gpus is None else {"gpus": spec.gpus})
+    return _stated(table) | ({} if spec.gpus is None or spec.is_exact else {"gpus": spec.gpus})
 
 
 def with_override(spec: ModelSpec, name: str, override: Table, origin: str) -> ModelSpec:

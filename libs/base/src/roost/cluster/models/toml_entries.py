@@ -11,7 +11,6 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import (
     COMMAND,
     COMMAND_KEYS,
-    GGUF_ENGINES,
     LLAMA_SERVER,
     LLAMACPP,
     MAX_CONTEXT_TOKENS,
@@ -124,7 +123,7 @@ def listed_names(value: object) -> object:
 
 def is_override(name: str, entry: Table) -> bool:
     """Return whether a table only has settings for a model that is defined elsewhere. See `overrides.py`."""
-    return entry.keys().isdisjoint((*_DEFINING_KEYS, "engine", "exact")) and not _dotted(name, entry)
+    return entry.keys().isdisjoint((*_DEFINING_KEYS, "engine")) and not _dotted(name, entry)
 
 
 def read_model(name: str, entry: Table) -> ModelSpec:
@@ -172,9 +171,11 @@ def read_model(name: str, entry: Table) -> ModelSpec:
         request=_request_settings(entry.get("request", {}), "request"),
         variants=tuple(_variant(*each) for each in check_table(entry.get("variants", {}), "variants").items()),
     )
+    if _is_exact(entry, engine):
+        spec = replace(spec, is_exact=True, max_parallel=1, gpus=spec.gpus or 0)
     if "parallel" not in limits and (parallel := engine_kind(engine).default_parallel(spec)) != spec.max_parallel:
         spec = replace(spec, max_parallel=parallel)
-    if "parallel" not in limits and engine_kind(engine).can_grow_slots(spec):
+    if "parallel" not in limits and not spec.is_exact and engine_kind(engine).can_grow_slots(spec):
         spec = replace(spec, slot_limit=spec.max_parallel)
     if "context_tokens" not in limits and engine_kind(engine).can_grow_context(spec):
         spec = replace(spec, grows_context=True, max_tokens=_limit(limits, "max_tokens", MAX_CONTEXT_TOKENS))
@@ -290,22 +291,31 @@ def read_group(name: str, entry: Table) -> ModelGroup:
 
 def _engine(entry: Table) -> str:
     """Return a model entry's `engine` key or, if unset, infer the inference engine from its command, GGUF file or server URL."""
-    is_exact = entry.get("exact", False)
+    if "engine" in entry:
+        engine = _string(entry, "engine")
+        if engine == LLAMACPP:
+            return LLAMA_SERVER
+        engine_kind(engine)
+        return engine
+    if entry.keys() & {"command", "preset"}:
+        return COMMAND
+    source = _string(entry, "source")
+    if not source.strip():
+        raise InvalidField("source", "is empty; give a file, a hub repository or a server's URL")
+    if is_gguf(source):
+        return LLAMA_SERVER
+    if is_server(source):
+        return OPENAI
+    raise InvalidField("engine", "is missing")
+
+
+def _is_exact(entry: Table, engine: str) -> bool:
+    is_exact = entry.get("exact", entry.get("engine") == LLAMACPP)
     if not isinstance(is_exact, bool):
         raise InvalidField("exact", f"must be true or false (got {is_exact!r:.80})")
-    if entry.keys().isdisjoint(("engine", "exact")) and entry.keys() & {"command", "preset"}:
-        return COMMAND
-    if "engine" not in entry and not _string(entry, "source").strip():
-        raise InvalidField("source", "is empty; give a file, a hub repository or a server's URL")
-    if "engine" not in entry and is_gguf(_string(entry, "source")):
-        return LLAMACPP if is_exact else LLAMA_SERVER
-    if "engine" not in entry and "exact" not in entry and is_server(_string(entry, "source")):
-        return OPENAI
-    engine = _string(entry, "engine")
-    engine_kind(engine)
-    if "exact" in entry:
-        raise InvalidField("exact", f"selects the engine for a GGUF file, but engine is already {engine!r}; remove one of the two")
-    return engine
+    if is_exact and engine != LLAMA_SERVER:
+        raise InvalidField("exact", f"is only for a GGUF file that Roost runs itself, but the engine is {engine!r}")
+    return is_exact
 
 
 def _dotted(name: str, table: Table) -> str:
@@ -362,7 +372,7 @@ def _count(entry: Table, key: str) -> int:
 
 
 def _size(entry: Table, engine: str) -> int:
-    if "size" not in entry and (engine in GGUF_ENGINES or engine_kind(engine).is_external):
+    if "size" not in entry and (engine == LLAMA_SERVER or engine_kind(engine).is_external):
         return 0  # the worker finds the size
     value = entry.get("size")
     if value is None:

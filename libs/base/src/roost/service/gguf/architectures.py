@@ -9,18 +9,19 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+ENGINE_PACKAGE: Final = "xllamacpp"
 _KNOWN_TO_ALL: Final = b"llama"
 
 
 @lru_cache(maxsize=256)
-def is_known(package: str, architecture: str) -> bool:
-    """Return whether the llama.cpp in `package` supports the architecture, or True if that cannot be determined."""
-    found = [_has(library, architecture.encode()) for library in _libraries(package) if _has(library, _KNOWN_TO_ALL)]
+def is_known(architecture: str) -> bool:
+    """Return whether llama.cpp supports the architecture, or True if that cannot be determined."""
+    found = [_has(library, architecture.encode()) for library in _libraries() if _has(library, _KNOWN_TO_ALL)]
     return any(found) or not found
 
 
-def _libraries(package: str) -> Iterator[Path]:
-    spec = importlib.util.find_spec(package)
+def _libraries() -> Iterator[Path]:
+    spec = importlib.util.find_spec(ENGINE_PACKAGE)
     for folder in [] if spec is None else spec.submodule_search_locations or ():
         yield from Path(folder).rglob("*llama*.so")
 

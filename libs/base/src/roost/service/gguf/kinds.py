@@ -11,7 +11,6 @@ from roost.service.gguf.architectures import is_known
 from roost.service.gguf.header import BadGguf, Header, later_shard_number, read_header, read_shape, shards_of
 
 PROJECTOR_ARCHITECTURE: Final = "clip"  # of every multimodal projector in llama.cpp
-ENGINE_PACKAGE: Final = "xllamacpp"  # runs the models that are found in folders
 CACHED_FILES: Final = 10_000
 _DRAFT_ARCHITECTURES: Final = ("eagle3", "dflash", "-assistant")  # at the end of the name
 
@@ -43,7 +42,7 @@ def _kind_in(header: Header, path: Path) -> FileKind:
     if not header.vocabulary:
         return FileKind(FileRole.UNUSABLE, "it has no vocabulary, so it is no language model")
     width = header.get_int("embedding_length")
-    if architecture and not is_known(ENGINE_PACKAGE, architecture):
+    if architecture and not is_known(architecture):
         why = (
             f"this llama.cpp does not have its architecture {architecture[:64]!r}; upgrade Roost, or let another server run it: --adopt URL"
         )

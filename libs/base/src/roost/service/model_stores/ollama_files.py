@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from roost.service.gguf.architectures import is_known
 from roost.service.gguf.header import Array, BadGguf, Header, read_header, read_shape
-from roost.service.gguf.kinds import CACHED_FILES, ENGINE_PACKAGE, PROJECTOR_ARCHITECTURE
+from roost.service.gguf.kinds import CACHED_FILES, PROJECTOR_ARCHITECTURE
 
 _OWN_ARCHITECTURES: Final = ("deepseekocr", "glm4moelite", "glmocr", "gptoss", "mllama", "nemotron_h_omni", "olmo3", "qwen25vl")
 _ENCODER_TENSORS: Final = ("v.", "a.", "mm.", "model.vision_tower.")  # llama.cpp wants them in a projector
@@ -63,7 +63,7 @@ def _cached_problem(path: Path, _identity: tuple[int, ...]) -> str:
         return "its file also holds a vision or audio encoder, which only Ollama can load"
     if architecture in _OWN_ARCHITECTURES or _has_marks(header) or _has_own_layout(header):
         return "its file is in Ollama's own format"
-    if architecture and not is_known(ENGINE_PACKAGE, architecture):
+    if architecture and not is_known(architecture):
         return f"this llama.cpp does not have its architecture {architecture[:64]!r}"
     if metadata.get("split.count") not in (None, 0, 1):
         return "it is split into several files"

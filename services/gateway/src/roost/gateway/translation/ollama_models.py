@@ -13,7 +13,7 @@ from itertools import chain, repeat
 from typing import Final
 
 from roost.client import ModelSnapshot
-from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP, MAX_IDLE_S, may_have_http_server
+from roost.cluster.model_spec import GGUF_ENGINES, LLAMA_SERVER, MAX_IDLE_S, may_have_http_server
 from roost.cluster.models.listing import shown_names
 from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS
 from roost.cluster.worker_state import CatalogueModel
@@ -105,7 +105,7 @@ def _entry(snapshot: ModelSnapshot, name: str) -> Json:
 
 
 def _details(snapshot: ModelSnapshot) -> Json:
-    file_format = "gguf" if snapshot.model.engine in (LLAMA_SERVER, LLAMACPP) else ""
+    file_format = "gguf" if snapshot.model.engine in GGUF_ENGINES else ""
     return {
         "parent_model": "",
         "format": file_format,

@@ -1,6 +1,6 @@
 """Read an engine's rejection of a request for its length. No IO.
 
-The patterns follow the messages of llama.cpp, vLLM, SGLang, TGI, OpenAI and Roost's `llamacpp` engine.
+The patterns follow the messages of llama.cpp, vLLM, SGLang, TGI, OpenAI and Roost's simulated engine.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField
-from roost.cluster.model_spec import COMMAND, LLAMACPP, MAX_CONTEXT_TOKENS, engine_kind
+from roost.cluster.model_spec import COMMAND, MAX_CONTEXT_TOKENS, engine_kind
 from roost.cluster.models.auto_size import RESPONSE_TOKENS, AutoSize
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.messages import HttpChunk
@@ -57,7 +57,7 @@ class RequestFit:
         if spec.engine == COMMAND and not spec.cache_tokens and need is not NO_NEED:  # its responses cannot be paused
             whole = self._demand.prompt_tokens + min(self._demand.max_tokens, LONG_TOKENS)
             return need.merged(CacheNeed(likely=min(whole, limit)))
-        if spec.engine == LLAMACPP or need is NO_NEED:
+        if need is NO_NEED:
             return need
         tokens = unpausable_tokens(
             self._prompt, self._demand.max_tokens, resumes_grammars=spec.engine != COMMAND, ignores_tools=spec.template_lacks_tools

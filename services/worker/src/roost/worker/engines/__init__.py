@@ -1,1 +1,1 @@
-"""Inference engines behind one interface: llama-server, llamacpp, openai and simulated."""
+"""Inference engines behind one interface: llama-server, command, openai and simulated."""

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Input
 from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, NotServedHere, RoostError
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
-from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, LLAMACPP
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.relay.messages import HttpChunk
 from roost.service.telemetry.logs import get_logger
 from roost.worker.context.overflow import is_cache_full
@@ -34,7 +34,6 @@ from roost.worker.engines.interface import (
     Paused,
     PrefillDone,
     Resume,
-    ResumePolicy,
     Stalled,
 )
 from roost.worker.engines.upstream.request_body import UpstreamBody
@@ -67,7 +66,6 @@ class AdmittedRequest:
     progress: RequestProgress
     adapter: AdapterModel | None = None
     resume: Resume | None = None
-    tokens: list[GeneratedToken] = field(default_factory=list)  # of the present attempt, on an engine that does not pause by itself
     has_begun: bool = False  # an attempt has finished its prefill
     is_answered: bool = False
     is_queued: bool = False  # it must wait for another grant
@@ -119,7 +117,7 @@ class RequestAttempts:
         self._recorder = StreamRecorder(driver, metrics, clock=clock)
         self._clock = clock
 
-    async def stream(  # noqa: C901, PLR0912, PLR0915 - one loop, because each generator costs every token some CPU
+    async def stream(  # noqa: C901, PLR0912 - one loop, because each generator costs every token some CPU
         self, run: AdmittedRequest, accepted: AcceptedEvent, state: PendingKvCache | None
     ) -> AsyncGenerator[GenerationEvent | Exported]:
         """Send a request to its model and yield the response."""
@@ -137,7 +135,6 @@ class RequestAttempts:
             run.resume = replace(run.resume, state=await state)
         while not run.is_answered:
             loaded = self._host.loaded_spec(job)
-            keeps_tokens = loaded.engine == LLAMACPP and loaded.context_tokens < loaded.context_limit
             paused = None
             run.is_answered = True
             try:
@@ -149,8 +146,6 @@ class RequestAttempts:
                             chunk = event if event.status < 400 or run.fit.lacks_memory else response_for_client(loaded, event)
                             yield recorder.count_chunk(request, job, progress, chunk)
                         elif isinstance(event, GeneratedToken):
-                            if keeps_tokens:
-                                run.tokens.append(event)
                             yield recorder.count_token(request, job, progress, event)
                         elif isinstance(event, Stalled):
                             recorder.handle_stall(request, job, progress, event)
@@ -167,7 +162,7 @@ class RequestAttempts:
             if paused is not None:
                 self._pause(run, paused)
             elif run.is_answered and progress.reason is FinishReason.LENGTH and not loaded.cache_tokens:
-                self._after_cut(run, loaded, model.fingerprint)
+                self._after_cut(run, loaded)
             if run.is_queued:
                 fingerprint = model.fingerprint
                 await (self._wait_in_queue(run) if paused is None else self._wait_for_cache(run, paused))
@@ -249,28 +244,15 @@ class RequestAttempts:
             run.is_queued = tool_calls.wait(job, need, shortage.lost_s, shortage.delayed_by, now)
         response.may_evict = not (run.is_queued and shortage.delayed_by)  # after a wait, it asks again
 
-    def _after_cut(self, run: AdmittedRequest, loaded: ModelSpec, fingerprint: str) -> None:
-        """Handle a response that has ended at its length on an engine that does not pause. If it can, it goes on as after a failover."""
+    def _after_cut(self, run: AdmittedRequest, loaded: ModelSpec) -> None:
+        """Ask for a larger cache for later requests, if a response has filled that of a server that does not pause."""
         progress = run.progress
         tokens = progress.prompt_tokens + progress.completion_tokens
         residency = run.job.lease.residency
         if residency.has_paged_cache and not residency.can_hold(tokens + STEP_TOKENS):
             self._resizer.record_cut(run.job)
-        if not run.fit.was_cut(loaded, progress.prompt_tokens, progress.completion_tokens):
-            return
-        if not run.tokens:
+        if run.fit.was_cut(loaded, progress.prompt_tokens, progress.completion_tokens):
             self._resizer.record_cut(run.job)
-            return
-        earlier = run.resume or Resume(0, policy=ResumePolicy.EXACT)
-        ids = (*earlier.ids, *(token.id for token in run.tokens))
-        first_index = earlier.first_index + len(run.tokens)
-        text = earlier.text + "".join(token.text for token in run.tokens)
-        has_ids = len(ids) == first_index and min(ids) >= 0
-        run.job.record_output()
-        if self._grow(run, run.fit.need_to_go_on(tokens + STEP_TOKENS, progress.tokens_here)):
-            run.resume = Resume(first_index, ids if has_ids else (), text, fingerprint, earlier.policy)
-            run.tokens.clear()
-            progress.request_export = None
 
     def _check_same_model(self, run: AdmittedRequest, loaded: ModelSpec, differences: tuple[str, ...]) -> None:
         """Keep a paused response from going on with other weights or another kind of server. Raises HandedOver if its client has a part."""

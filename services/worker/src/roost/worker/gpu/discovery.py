@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import importlib.util
 import platform
 import sys
 from collections.abc import Mapping
@@ -14,8 +13,7 @@ from typing import Final
 import pynvml
 
 from roost.cluster.gpu_status import GPU_LOST, GPU_NEEDS_BUILD, GPU_NONE, GPU_OFF, GPU_READY, GpuStatus
-from roost.cluster.model_spec import LLAMA_SERVER
-from roost.worker.engines.gguf.installed import PACKAGES
+from roost.worker.engines.gguf.installed import has_llama_cpp
 from roost.worker.gpu.amdgpu import AmdgpuReader
 from roost.worker.gpu.devices import CUDA_VARIABLE, VARIABLES, GpuReader, GpuUnreadable
 from roost.worker.gpu.ggml import GgmlReader
@@ -66,7 +64,7 @@ async def find_gpus(environment: Mapping[str, str], *, always_probes: bool = Tru
     has_nvidia, is_unified = bool(nvml and nvml.cards), bool(nvml and nvml.has_unified_memory)
     ggml, problem = GgmlReader(environment), ""
     has_signs = has_nvidia or is_unified or bool(nvml_error) or sys.platform == "darwin" or any(map(Path.exists, _GPU_DEVICES))
-    if (always_probes or has_signs) and importlib.util.find_spec(PACKAGES[LLAMA_SERVER]) is not None:
+    if (always_probes or has_signs) and has_llama_cpp():
         problem = await _find_with_llama_cpp(ggml, expects_gpu=has_nvidia or is_unified or _AMD_DEVICE.exists())
     is_builtin_on_gpu = bool(ggml.cards) or ggml.has_unified_memory
     if nvml and has_nvidia and is_builtin_on_gpu and ggml.variable != CUDA_VARIABLE and not len(nvml.cards) == len(ggml.cards) == 1:

@@ -15,9 +15,8 @@ import psutil
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
-from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP
 from roost.worker.checksums import hash_file
-from roost.worker.engines.gguf.installed import SERVER_MISSING, is_installed
+from roost.worker.engines.gguf.installed import SERVER_MISSING, has_llama_cpp
 from roost.worker.engines.process.sandbox import filter_environment, sandboxed_command
 from roost.worker.model_files.fetch_job import UNCONVERTIBLE, FetchAborted, FetchJob, WantedFile, download_environment
 from roost.worker.model_files.store.inventory import folder_bytes
@@ -27,7 +26,6 @@ QUANTIZE_THREADS: Final = 2  # a small model takes 1-2 s; more threads would sta
 
 
 _QUANTIZE: Final = "roost.worker.model_files.quantize.quantize_child"
-_QUANTIZE_WITH_GGML: Final = "roost.worker.model_files.quantize.ggml_quantize_child"
 _FETCH: Final = "roost.worker.model_files.download.download_child"
 _CONVERT: Final = "roost.worker.model_files.convert.convert_child"
 
@@ -42,12 +40,11 @@ class ModelBuilder:
 
 def quantize(spec: ModelSpec, paths: tuple[Path, Path], quantization: str, builder: ModelBuilder) -> None:
     """Quantize the GGUF file `paths[0]` into `paths[1]`. Raises ModelLoadFailed, Cancelled."""
-    if not (is_installed(LLAMACPP) or is_installed(LLAMA_SERVER)):
+    if not has_llama_cpp():
         raise ModelLoadFailed(spec.name, f"quantizing needs llama.cpp: {SERVER_MISSING}")
-    child = _QUANTIZE if is_installed(LLAMACPP) else _QUANTIZE_WITH_GGML
     log = paths[1].with_suffix(".log")
     builder = replace(builder, environment=filter_environment(builder.environment))
-    command = sandboxed_command(child, str(paths[0]), str(paths[1]), quantization, str(QUANTIZE_THREADS))
+    command = sandboxed_command(_QUANTIZE, str(paths[0]), str(paths[1]), quantization, str(QUANTIZE_THREADS))
     code, output = run(command, log, builder)
     if code != 0:
         raise ModelLoadFailed(spec.name, f"{paths[0]} could not be quantized to {quantization}: {'; '.join(output[-3:])[-600:]}")

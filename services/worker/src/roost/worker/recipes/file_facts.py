@@ -14,7 +14,7 @@ from roost.cluster.model_spec import COMMAND, ModelSpec
 from roost.service.gguf.header import THINKING, TOOL_USE_TEMPLATE, TOOLS, BadGguf, find_template, read_header, read_shape, shards_of
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MAX_LAYERS
-from roost.worker.engines.gguf.engine import draft_of, projector_of
+from roost.worker.engines.gguf.companions import draft_of, projector_of
 from roost.worker.engines.gguf.memory import projector_compute_bytes
 from roost.worker.engines.gguf.pooling import is_reranker
 from roost.worker.model_files.store.model_store import ModelStore

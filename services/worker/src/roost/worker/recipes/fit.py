@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from roost.cluster.memory.pools import Holding
-from roost.cluster.model_spec import LLAMACPP
 from roost.worker.recipes.gpu_needs import input_bytes, llama_needs
 from roost.worker.recipes.gpu_placement import placement_of
 from roost.worker.recipes.llama_layout import ON_ONE_GPU, DeviceUse, device_uses
@@ -47,7 +46,7 @@ def fit_of(recipe: ModelRecipe, *, reads_tensors: bool = False, counted: Holding
     if file is None or file.is_unquantized:
         return Fit(tuple(DeviceUse(at < len(reserved) - 1, size_bytes) for at, size_bytes in enumerate(reserved)))
     layers, placement, expert_bytes = file.header.get_int("block_count") + 1, placement_of(spec), 0
-    if spec.engine == LLAMACPP or len(reserved) == 1:
+    if len(reserved) == 1:
         on_cpu = estimate_file_memory(file, spec)
         uses = [DeviceUse(False, on_cpu.weights, on_cpu.caches(spec.max_parallel))]
     else:

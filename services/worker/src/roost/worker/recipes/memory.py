@@ -12,11 +12,11 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER, LLAMACPP, MAX_CONTEXT_TOKENS
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER, MAX_CONTEXT_TOKENS
 from roost.worker.engines.command.command_line import can_share_cache
-from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds
 from roost.worker.engines.gguf.pooling import pooling_of, takes_whole_inputs, with_tasks
-from roost.worker.engines.gguf.settings import batch_tokens_of, server_needs, with_draft_in_checkpoints
+from roost.worker.engines.gguf.settings import server_needs, with_draft_in_checkpoints
 from roost.worker.recipes.facts import GgufFile, ReportedSizes
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
@@ -153,9 +153,6 @@ def longest_context(file: GgufFile, spec: ModelSpec, budget_bytes: int) -> int:
 def estimate_file_memory(file: GgufFile, spec: ModelSpec) -> MemoryNeeds:
     """Estimate the memory of a GGUF model with the context and batch sizes in `spec`."""
     header, weights_bytes = file.header, file.weights_bytes
-    if spec.engine == LLAMACPP:
-        batch_tokens = batch_tokens_of(spec, header)
-        return estimate_memory(header, weights_bytes=weights_bytes, context_tokens=spec.context_tokens, batch_tokens=batch_tokens)
     needs = _as_reported(server_needs(spec, header, weights_bytes + file.projector_bytes), file.reported)
     draft = MemoryNeeds(0) if file.draft is None else server_needs(spec, file.draft.header, file.draft.weights_bytes, is_draft=True)
     if not draft.checkpoints:

@@ -9,7 +9,7 @@ from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import ModelSpec
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.budget import MemoryBudget
-from roost.worker.engines.gguf.installed import is_installed
+from roost.worker.engines.gguf.installed import has_llama_cpp
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.model_files.store.validation import why_file_unsupported, why_source_unsupported
 from roost.worker.recipes.model_recipes import ModelRecipes
@@ -43,7 +43,7 @@ def cannot_run(recipes: ModelRecipes, store: ModelStore, budget: MemoryBudget, s
         return True
     if not spec.has_file:
         return False
-    if not is_installed(spec.engine) or recipes.is_damaged(spec.name):
+    if not has_llama_cpp() or recipes.is_damaged(spec.name):
         return True
     if (file := recipes[spec.name].facts.file) is not None:
         return bool(why_file_unsupported(recipes[spec.name].spec, file.header))

@@ -162,7 +162,7 @@ class GenerationRequest:
         stated = dict(params)
         if self.generated.seed_was_chosen and "seed" not in spec.request_for(self.model).fields:
             stated["seed"] = None
-        return Sampling(max_tokens, self.request_id, is_explicit, self.origin_for(spec), prefers_rerun(stated.get, spec.engine), **params)
+        return Sampling(max_tokens, self.request_id, is_explicit, self.origin_for(spec), prefers_rerun(stated.get, spec), **params)
 
 
 def _check_prompt(prompt: str) -> None:

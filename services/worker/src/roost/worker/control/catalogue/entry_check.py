@@ -7,10 +7,10 @@ import shutil
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField
-from roost.cluster.model_spec import GGUF_ENGINES
+from roost.cluster.model_spec import LLAMA_SERVER
 from roost.cluster.models.distribution import NotData, check_is_data
 from roost.worker.engines.command.presets import PRESETS
-from roost.worker.engines.gguf.installed import PACKAGES, is_installed
+from roost.worker.engines.gguf.installed import SERVER_MISSING, has_llama_cpp
 from roost.worker.model_files.store.confinement import is_inside, named_files
 from roost.worker.model_files.store.paths import expand_home
 from roost.worker.settings import WorkerSettings
@@ -32,8 +32,8 @@ class EntryCheck:
             check_is_data(spec)
         if spec.source.startswith("path:"):
             self._check_path(spec, is_trusted=is_trusted)
-        if spec.engine in GGUF_ENGINES and not self.is_installed(own, spec.engine):
-            raise InvalidField("engine", f"{spec.engine} needs the package {PACKAGES[spec.engine]}, which is not installed")
+        if spec.engine == LLAMA_SERVER and not self.is_installed(own, spec.engine):
+            raise InvalidField("engine", SERVER_MISSING)
         if spec.preset and not (spec.base or spec.command or "program" in spec.options or self.is_installed(own, spec.preset)):
             fix = f"{PRESETS[spec.preset].install}, or set its program under [presets] in the worker's --models file"
             raise InvalidField("preset", f"{spec.preset} is not on the worker's PATH; {fix}")
@@ -49,12 +49,12 @@ class EntryCheck:
             raise InvalidField("source", f"{error.filename}: {error.strerror}") from error
 
     def is_installed(self, own: Catalogue, name: str) -> bool:
-        """Return whether a built-in engine or a preset's server is installed. What was found lasts until `forget`."""
+        """Return whether the built-in llama.cpp or a preset's server is installed. What was found lasts until `forget`."""
         if "program" in own.presets.get(name, {}):
             return True
         if (can_run := self._can_run.get(name)) is None:
             preset = PRESETS.get(name)
-            can_run = is_installed(name) if preset is None else shutil.which(preset.probe or preset.command.split()[0]) is not None
+            can_run = has_llama_cpp() if preset is None else shutil.which(preset.probe or preset.command.split()[0]) is not None
             self._can_run[name] = can_run
         return can_run
 

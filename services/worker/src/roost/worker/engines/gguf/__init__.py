@@ -1,1 +1,1 @@
-"""Code shared by the llama.cpp engines: GGUF header parsing, chat templates and memory estimates."""
+"""What a GGUF model needs under any llama.cpp server: its settings, its other files and its memory."""

@@ -1,9 +1,7 @@
 """Estimate a model's memory use under llama.cpp from its GGUF header: weights, one context per slot and process overhead. No IO.
 
-Measured RSS in MB after a generation with Gemma 3 270M Q4_K_M, by Python binding. Each item is "contexts x tokens: measured (estimated)":
-
-- cyllama 0.2.18: 1 x 2,048: 400 (391); 4 x 2,048: 534 (521); 1 x 16,384: 665 (670); 3 x 16,384: 1,289 (1,315).
-- xllamacpp 2026.10.11549: 1 x 2,048: 425 (407); 4 x 2,048: 541 (520); 2 x 16,384: 986 (972).
+Measured RSS in MB after a generation with Gemma 3 270M Q4_K_M, as "contexts x tokens: measured (estimated)":
+1 x 2,048: 425 (407); 4 x 2,048: 541 (520); 2 x 16,384: 986 (972).
 """
 
 from __future__ import annotations
@@ -46,15 +44,6 @@ CELL_BYTES_BY_TYPE: Final = {
     "f32": 4.0, "f16": 2.0, "bf16": 2.0,
     "q8_0": 34 / 32, "q5_1": 24 / 32, "q5_0": 22 / 32, "q4_1": 20 / 32, "q4_0": 18 / 32, "iq4_nl": 18 / 32,
 }  # fmt: skip
-
-
-def estimate_memory(header: Header, *, weights_bytes: int, context_tokens: int, batch_tokens: int) -> MemoryNeeds:
-    """Estimate a GGUF model's memory under the llamacpp engine, where each concurrent request has its own KV cache and compute buffer."""
-    return MemoryNeeds(
-        weights_bytes,
-        kv_cache_bytes(header, context_tokens) + compute_bytes(header, context_tokens, batch_tokens),
-        PROCESS_BYTES + header.vocabulary * TOKEN_BYTES,
-    )
 
 
 def estimate_server_memory(  # noqa: PLR0913
@@ -125,8 +114,7 @@ def kv_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, 
 def layer_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str], *, window_batch: int, slots: int = 1) -> list[int]:
     """Return the bytes that each layer keeps for one full context, which `slots` sequences share. Each has its own window and state.
 
-    Sliding-window layers count in full, as the `llamacpp` engine keeps all their tokens. For llama.cpp's server, pass its batch size as
-    `window_batch`: those layers then keep their window and one batch.
+    Sliding-window layers count in full, unless `window_batch` is the server's batch size: they then keep their window and one batch.
     """
     key_bytes, value_bytes = (CELL_BYTES_BY_TYPE[name] for name in cache_types)
     sizes = []

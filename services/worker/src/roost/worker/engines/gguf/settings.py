@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
-from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, LLAMACPP, MAX_CONTEXT_TOKENS, ModelSpec
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.models.options import Option
 from roost.service.gguf.header import Header
 from roost.worker.engines.gguf.cache_layout import SMALL_CHECKPOINT_BYTES, checkpoint_count, checkpoint_spacing
@@ -23,10 +23,7 @@ from roost.worker.engines.gguf.memory import (
 )
 from roost.worker.engines.gguf.pooling import takes_whole_inputs
 
-DEFAULT_BATCH_TOKENS: Final = {
-    LLAMACPP: 64,  # as fast as larger batches on one core; bounds the wait for a cancel or a time slice
-    LLAMA_SERVER: 512,  # llama.cpp's default, and the most that the server uses unless configured
-}
+DEFAULT_BATCH_TOKENS: Final = 512  # llama.cpp's default, and the most that the server uses unless configured
 MTP: Final = "draft-mtp"  # llama.cpp's --spec-type for multi-token prediction
 DEFAULT_DRAFT_TOKENS: Final = 3
 FULL_WINDOWS: Final = "LLAMA_ARG_SWA_FULL"  # the variable for --swa-full
@@ -90,7 +87,7 @@ def _as_option(value: str) -> Option:
 
 def batch_tokens_of(spec: ModelSpec, header: Header | None = None) -> int:
     """Return the model's maximum prefill batch size in tokens. If its `header` shows that inputs cannot be split, that is its context."""
-    default, options = DEFAULT_BATCH_TOKENS[LLAMACPP if spec.engine == LLAMACPP else LLAMA_SERVER], llama_options(spec)
+    default, options = DEFAULT_BATCH_TOKENS, llama_options(spec)
     if header is not None and takes_whole_inputs(spec, header):
         default = max(spec.max_parallel, min(spec.context_tokens, header.get_int("context_length") or spec.context_tokens))
     tokens = int(options.get("batch_tokens") or default)
@@ -105,7 +102,7 @@ def cache_types_of(spec: ModelSpec) -> tuple[str, str]:
 
 def keeps_windows_only(spec: ModelSpec) -> bool:
     """Return whether the model's sliding-window layers drop older tokens, as they do by default in llama.cpp's server."""
-    return spec.engine != LLAMACPP and "--swa-full" not in (*spec.command, *spec.args) and f"env.{FULL_WINDOWS}" not in spec.options
+    return "--swa-full" not in (*spec.command, *spec.args) and f"env.{FULL_WINDOWS}" not in spec.options
 
 
 def checkpoints_of(spec: ModelSpec, header: Header | None = None) -> int:

@@ -55,7 +55,7 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     # The slots share the cache, and the worker keeps them from filling it. A saved KV cache fits a server with any number of slots.
     parameters.kv_unified, parameters.kv_unified_per_slot = True, get_int(command, "context_tokens")
     parameters.n_ubatch = get_int(command, "batch_tokens")
-    parameters.cpuparams.n_threads = parameters.cpuparams_batch.n_threads = threads
+    parameters.cpuparams.n_threads, parameters.cpuparams_batch.n_threads = threads, int(str(command.get("prefill_threads", threads)))
     parameters.n_gpu_layers = layers
     if layers and (split := [float(weight) for weight in get_str(command, "split").split(",") if weight]):
         parameters.tensor_split = split + [0.0] * (len(parameters.tensor_split) - len(split))
@@ -177,11 +177,11 @@ def main() -> int:
     """
     pipe = Pipe()
     with contextlib.suppress(EOFError, BrokenPipeError):
-        command = pipe.first()
+        command = pipe.receive()
         while command["do"] in ("list_gpus", "count_gpus"):
             answer = list_gpus() if command["do"] == "list_gpus" else count_gpus(with_unified=bool(command["with_unified"]))
             pipe.send({"gpus": json.dumps(answer)})
-            command = pipe.first()
+            command = pipe.receive()
         if command["do"] == "try":
             pipe.send(try_model(command))
             os._exit(0)
@@ -200,8 +200,7 @@ def main() -> int:
         ready = {"is": "ready", "address": server.listening_address, "fingerprint": fingerprint_of(command)}
         pipe.send({**ready, "borrowed_path": borrow_files(), "sizes": json.dumps(sizes), "gpu_count": gpu_count})
         while True:
-            for _ in pipe.receive(wait=True):
-                pass  # the worker sends no further frames
+            pipe.receive()  # the worker sends no further messages
     os._exit(0)  # a normal exit would wait for running requests
 
 

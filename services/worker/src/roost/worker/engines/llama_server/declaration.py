@@ -25,6 +25,7 @@ _ADAPTER_ROUTES: Final = paths_of(Task.GENERATE, Task.TOKENIZE)  # llama.cpp com
 def _check(spec: ModelSpec) -> None:
     check_file_source(spec.source, spec.engine)
     _check_speculation(spec)
+    _check_exact(spec)
     is_remote = not spec.source.startswith("path:")  # a local file needs no extension
     if not spec.mmproj.isprintable() or is_fetched(spec.mmproj) or (spec.mmproj and is_remote and not spec.mmproj.endswith(".gguf")):
         raise InvalidField(
@@ -41,6 +42,17 @@ def _check_speculation(spec: ModelSpec) -> None:
         raise InvalidField("options.batch_tokens", f"must be more than {least}, which is options.draft_tokens + 1")
     if "draft_tokens" in spec.options and not (draft or has_mtp):
         raise InvalidField("options.draft_tokens", f'needs a draft model in options.draft, or options.speculative = "{MTP}"')
+
+
+def _check_exact(spec: ModelSpec) -> None:
+    if not spec.is_exact:
+        return
+    for key, value in (("gpus", spec.gpus), ("options.n_gpu_layers", spec.options.get("n_gpu_layers"))):
+        if value:
+            raise InvalidField(key, "must be 0 with exact = true, because the text would depend on the GPU and on how many layers fit")
+    for name in ("speculative", "draft"):
+        if name in spec.options:
+            raise InvalidField(f"options.{name}", "does not go with exact = true, because the text would depend on earlier requests")
 
 
 def _routes(spec: ModelSpec) -> frozenset[str]:
@@ -64,7 +76,7 @@ def _check_adapter(spec: ModelSpec) -> None:
 
 
 KIND: Final = EngineKind(
-    factory="roost.worker.engines.llama_server.engine:create",
+    factory="roost.worker.engines.llama_server.engine:LlamaServerEngine",
     data_options=frozenset(
         {
             "threads",
@@ -85,7 +97,7 @@ KIND: Final = EngineKind(
     check_adapter=_check_adapter,
     keys=("gpus",),
     options={
-        "threads": OptionRule(1, 256, meaning="CPU threads. Default: the worker's `--threads`."),
+        "threads": OptionRule(1, 256, meaning="CPU threads. Default: the worker's `--threads`. Without that, an exact model decodes on 1."),
         "batch_tokens": OptionRule(
             1,
             8192,

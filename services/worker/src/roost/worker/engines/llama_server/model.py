@@ -26,9 +26,9 @@ from roost.cluster.model_spec import AdapterFile
 from roost.relay.routes import CHAT, EMBEDDINGS, INFILL, MESSAGES, Route, Task
 from roost.service.gguf.header import CHAT_TEMPLATE, Header, read_header, read_shape
 from roost.worker.conversations.files import SlotFolder
-from roost.worker.conversations.store import ConversationStore
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
-from roost.worker.engines.gguf.engine import GgufModel, draft_of, projector_of
+from roost.worker.engines.context import EngineContext
+from roost.worker.engines.gguf.companions import draft_of, projector_of
 from roost.worker.engines.gguf.installed import ADOPT_ADVICE
 from roost.worker.engines.gguf.memory import full_attention_token_bytes, mtp_token_bytes, saved_state_bytes
 from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
@@ -43,7 +43,6 @@ from roost.worker.engines.gguf.settings import (
     mtp_tokens_of,
 )
 from roost.worker.engines.interface import Events, Resume, Sampling
-from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.openai.dialects import LlamaServer
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.openai.wire import route_of
@@ -107,26 +106,20 @@ def _client_of(server: Server, key: str, spec: ModelSpec) -> httpx.AsyncClient:
     )
 
 
-class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
+class LlamaServerModel(ServesAdapters, ServerOwner):
     """A model served by a llama-server child process, accessed through an OpenAI-compatible client.
 
     With embeddings enabled, llama.cpp cuts the text of an /infill to one small batch. So the two need different starts.
     """
 
-    def __init__(
-        self,
-        spec: ModelSpec,
-        store: ConversationStore,
-        *,
-        stall_timeout_s: float,
-        logs: ModelLogs | None,
-        launcher: ChildLauncher,
-    ) -> None:
+    def __init__(self, spec: ModelSpec, context: EngineContext, launcher: ChildLauncher) -> None:
         self._spec = spec
-        self._process = ModelProcess(spec, self, launcher, stall_timeout_s=stall_timeout_s, logs=logs or ModelLogs())
+        self._process = ModelProcess(spec, self, launcher, stall_timeout_s=context.stall_timeout_s, logs=context.logs)
+        self._threads = context.threads
+        self._exact_threads = context.exact_threads
         self._client: httpx.AsyncClient | None = None
         self._upstream: OpenAIModel | None = None
-        self._store = store
+        self._store = context.conversations
         self._embeds = self._generates_with_embeddings = True
         self._is_reranker = self._has_pooling = False
         self._folder: SlotFolder | None = None
@@ -140,6 +133,20 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         self.rejected_adapters: Mapping[AdapterFile, str] = {}  # those that the server could not start with, and why
 
     @property
+    def max_parallel(self) -> int:
+        return self._spec.max_parallel
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the model is still usable: it was not closed and its process has not died or hung."""
+        return self._process.is_open
+
+    @property
+    def pid(self) -> int:
+        """The id of the model's process, or 0 before that process starts."""
+        return self._process.pid
+
+    @property
     def fingerprint(self) -> str:
         return "engine=llama-server" if self._upstream is None else self._upstream.fingerprint
 
@@ -148,7 +155,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         """Whether the model's measured GPU memory is final. Always False, because llama.cpp's buffers grow with longer prompts."""
         return False
 
-    async def open(self, path: Path, weights_id: Awaitable[str], threads: int) -> None:
+    async def open(self, path: Path, weights_id: Awaitable[str]) -> None:
         """Start the server and wait until the model is loaded. Raises ModelLoadFailed."""
         key = secrets.token_urlsafe(KEY_BYTES)
         try:
@@ -165,7 +172,9 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             self._folder = folder = self._store.new_folder()
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"cannot create a folder for its KV caches: {error}") from error
-        command = {**load_command(self._spec, path, header, threads), "socket": _new_socket(self._socket_folder)}
+        command = {**load_command(self._spec, path, header, self._threads), "socket": _new_socket(self._socket_folder)}
+        if self._spec.is_exact and "threads" not in self._spec.options:  # a prefill's result does not depend on its threads
+            command |= {"threads": self._exact_threads, "prefill_threads": self._threads}
         self._has_pooling, self._generates_with_embeddings = bool(command["pooling"]), bool(command["embeds"])
         self._embeds = self._has_pooling or (self._generates_with_embeddings if self._spec.embeds is None else self._spec.embeds)
         try:
@@ -272,6 +281,9 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         if isinstance(error, EngineFailed) and await self._process.is_gone():
             raise self._process.failure() from error
 
+    async def wait_lost(self) -> str:
+        return await self._process.wait_lost()
+
     async def close(self) -> None:
         try:
             if self._slots is not None and self.is_open:
@@ -279,7 +291,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         finally:
             if self._slots is not None:
                 self._slots.close()
-            await super().close()
+            await self._process.close()
             if self._client is not None:
                 await self._client.aclose()
             if self._folder is not None:
@@ -298,9 +310,6 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
 
     def batch_s(self) -> float:
         return 0.0 if self._slots is None else self._slots.token_s * batch_tokens_of(self._spec)
-
-    def receive(self, message: Message) -> None:
-        """Ignore a pipe message from the child process: once the model is loaded, llama-server responds only over HTTP."""
 
     def fail_pending(self) -> None:
         if self._upstream is not None:

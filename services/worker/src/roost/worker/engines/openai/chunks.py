@@ -10,7 +10,6 @@ from typing import Final
 from roost.relay.logprobs import MIN_LOGPROB, from_completion_logprobs
 from roost.relay.prompt_reuse import UNKNOWN_REUSE, PromptReuse
 from roost.relay.routes import StreamFormat
-from roost.worker.engines import logprobs
 from roost.worker.engines.upstream.sse import Event, StreamParser, prompt_reuse, prompt_token_s, token_count
 
 _LENGTH: Final = ("length", "max_tokens", "max_length", "model_length")  # servers' finish reasons for reaching max_tokens
@@ -96,7 +95,7 @@ def _llama_chunk(event: Mapping[str, object]) -> Chunk:
     return Chunk(
         text=text if isinstance(text, str) else "",
         id=token_count(ids[-1]) if isinstance(ids, list) and ids else -1,
-        delta="" if is_last else logprobs.merge_delta({}, event.get("completion_probabilities")),
+        delta="" if is_last else _delta({}, event.get("completion_probabilities")),
         finish_reason=reason if is_last else "",
         prompt_tokens=token_count(event.get("tokens_evaluated")),
         completion_tokens=token_count(event.get("tokens_predicted")),
@@ -112,11 +111,9 @@ def _text_and_delta(choice: Mapping[str, object]) -> tuple[str, str]:
     reported = logprob_fields if isinstance(logprob_fields, dict) else {}
     if not isinstance(payload, dict):
         text = choice.get("text")
-        return text if isinstance(text, str) else "", logprobs.merge_delta(
-            {}, reported.get("content") or from_completion_logprobs(reported)
-        )
+        return text if isinstance(text, str) else "", _delta({}, reported.get("content") or from_completion_logprobs(reported))
     more = {name: value for name, value in payload.items() if name not in ("role", "content") and value}
-    return _joined(payload.get("content")), logprobs.merge_delta(more, reported.get("content"))
+    return _joined(payload.get("content")), _delta(more, reported.get("content"))
 
 
 def _joined(content: object) -> str:
@@ -124,3 +121,9 @@ def _joined(content: object) -> str:
     parts = content if isinstance(content, list) else [{"text": content}]
     texts = [part.get("text") for part in parts if isinstance(part, dict)]
     return "".join(text for text in texts if isinstance(text, str))
+
+
+def _delta(other: Mapping[str, object], logprobs: object) -> str:
+    """Encode a chunk's non-text output, such as tool calls, and its logprobs as one JSON object. Return "" if it has neither."""
+    likely = {"logprobs": logprobs} if isinstance(logprobs, list) and logprobs else {}
+    return json.dumps({**other, **likely}) if other or likely else ""

@@ -17,6 +17,7 @@ from roost.relay.messages import Headers, HttpRequest
 from roost.relay.output_fields import standard_fields
 from roost.relay.prompt_reuse import PromptReuse
 from roost.relay.routes import CHAT, EMBEDDINGS, Route
+from roost.relay.stream_rules import RANDOM_SEEDS
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.interface import (
     NO_EMBEDDINGS,
@@ -36,6 +37,7 @@ from roost.worker.engines.openai.dialects import Dialect, UpstreamRequest, field
 from roost.worker.engines.openai.embedding import embedding_body, read_embeddings
 from roost.worker.engines.openai.rerun import SentPrefix
 from roost.worker.engines.openai.wire import ResponseParser, usage_after_resume
+from roost.worker.engines.replay import describe_mismatch
 from roost.worker.engines.request_loop import PreparedCall, Translation, run_request
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume
 from roost.worker.engines.upstream.cache_salt import salt_fields
@@ -100,17 +102,19 @@ class _Generation(ChunkParser):
                     self.reported_at = now
                     events.append(PrefillProgress(chunk.prefill_done, chunk.prefill_total))
                 continue
-            if not self.has_begun:
-                self.has_begun, request = True, self.request
-                uses_kv_cache = running.has_kv_cache and self.prefill.prefill_cached > self.prefill.prefill_total / 2
-                events.append(PrefillDone(0, request.approximate_because, uses_kv_cache, running.exporter, request.can_continue))
             try:
-                events += self._new_tokens(chunk)
+                tokens = self._new_tokens(chunk)
             except InvalidField:
                 if not self._may_continue_instead():
                     raise
                 self.has_diverged = True
                 break
+            is_catching_up = self._may_continue_instead() and not self.tokens.is_over  # so it is not known yet whether it is exact
+            if not (self.has_begun or is_catching_up):
+                self.has_begun, request = True, self.request
+                uses_kv_cache = running.has_kv_cache and self.prefill.prefill_cached > self.prefill.prefill_total / 2
+                events.append(PrefillDone(0, request.approximate_because, uses_kv_cache, running.exporter, request.can_continue))
+            events += tokens
         return events
 
     def _may_continue_instead(self) -> bool:
@@ -153,7 +157,7 @@ class Generator:
         if sampling.prefers_rerun and not sampling.has_penalties:  # or the seed may be the worker's
             check_seed(self.spec, request.body.get)
         if resume is not None and resume.first_index >= sampling.max_tokens:
-            return _end_at_limit(request)
+            return _end_at_limit(self.why_rerun_may_differ(request, resume))
         return run_request(self.client, self.traits, _Generated(self, prompt, sampling, resume, request), paused)
 
     def embed(self, embedding: Embedding, request_id: str) -> Events:
@@ -165,7 +169,19 @@ class Generator:
         request = self.dialect.build_request(prompt, sampling, resume)
         if isinstance(prompt, Chat) and prompt.options:
             request = replace(request, body={**request.body, **self._option_fields(prompt, sampling)})
-        return replace(request, body={**request.body, **fields_for(self.traits.kind, request, sampling)})
+        request = replace(request, body={**request.body, **fields_for(self.traits.kind, request, sampling)})
+        if not self.spec.is_exact:
+            return request
+        seed = request.body.get("seed")
+        # A cached prompt is rounded differently.
+        request = replace(request, body={**request.body, "cache_prompt": False, "seed": 0 if seed in RANDOM_SEEDS else seed})
+        return request if request.can_continue else replace(request, approximate_because=self.why_rerun_may_differ(request, resume))
+
+    def why_rerun_may_differ(self, request: UpstreamRequest, resume: Resume | None) -> str:
+        """Return why the rest of a rerun that has repeated the earlier output may still differ, or ""."""
+        if resume is None or not self.spec.is_exact:
+            return request.approximate_because
+        return describe_mismatch(resume.fingerprint, self.traits.fingerprint)
 
     def _option_fields(self, chat: Chat, sampling: Sampling) -> Mapping[str, object]:
         """Return the fields with which the server applies a chat's options. Raises InvalidField."""
@@ -195,9 +211,9 @@ class Generator:
         raise error
 
 
-async def _end_at_limit(request: UpstreamRequest) -> Events:
+async def _end_at_limit(approximate_because: str) -> Events:
     """End a generation whose client has all its tokens, but not the final event."""
-    yield PrefillDone(0, request.approximate_because)
+    yield PrefillDone(0, approximate_because)
     yield Finished(FinishReason.LENGTH)
 
 
@@ -219,7 +235,7 @@ class _Generated(Translation):
             first = model.build_request(prompt, sampling, None)
             # llama.cpp rounds a prompt differently if it finds that in its cache.
             body = {**first.body, "cache_prompt": False} if model.traits.kind is ServerKind.LLAMA_CPP else first.body
-            request = replace(first, body=body, approximate_because=request.approximate_because, is_rerun=True)
+            request = replace(first, body=body, approximate_because=model.why_rerun_may_differ(request, resume), is_rerun=True)
         self._use(request)
 
     def _use(self, request: UpstreamRequest) -> None:

@@ -16,7 +16,7 @@ from typing import Final
 import psutil
 
 from roost.worker.engines.process.file_lending import SOCKET_VARIABLE
-from roost.worker.engines.process.frames import BadFrame, FrameReader, Message, encode
+from roost.worker.engines.process.frames import BadFrame, Message, decode, encode
 from roost.worker.engines.process.inherited_locks import INHERITED_LOCKS
 
 PROC: Final = Path("/proc")
@@ -60,7 +60,7 @@ class ChildProcess:
         self._files = files
         self._process, self._receive, self._died = process, receive, died
         self._log: Callable[[bytes], None] | None = None  # until the process has a model
-        self._reader = FrameReader()
+        self._open_frame = b""
         self._load_error = ""  # llama.cpp's later lines only say that the load failed
         self._stderr: deque[str] = deque(maxlen=STDERR_LINES)
         self._open_line = ""  # the last line of stderr, until it ends
@@ -125,8 +125,7 @@ class ChildProcess:
     def send(self, message: Message) -> None:
         """Queue a message for the child. Drop it if the child has exited."""
         if self._stdin is not None and not self._stdin.is_closing():
-            for piece in encode(message):
-                self._stdin.write(piece)
+            self._stdin.write(encode(message))
 
     async def lend_file(self, descriptor: int) -> None:
         """Replace the file that the child has borrowed, and wait until it has the new one. Raises OSError."""
@@ -180,9 +179,10 @@ class ChildProcess:
                 self._load_error = shown
 
     def _on_stdout(self, data: bytes) -> None:
+        *frames, self._open_frame = (self._open_frame + data).split(b"\n")
         try:
-            for message in self._reader.feed(data):
-                self._receive(message)
+            for frame in frames:
+                self._receive(decode(frame))
         except BadFrame as error:
             self._stderr.append(f"sent {error}")
             self._process.kill()

@@ -37,7 +37,7 @@ def expected_load_s(spec: ModelSpec) -> float:
 
 
 class ProcessClient(Protocol):
-    """The callbacks that an engine implements to receive messages and failure notices from a model's child process."""
+    """The callbacks that an engine implements to say what it expects of, and to hear of the failure of, a model's child process."""
 
     def has_pending(self) -> bool:
         """Return whether any request is waiting for output from the child."""
@@ -45,15 +45,12 @@ class ProcessClient(Protocol):
     def batch_s(self) -> float:
         """Return how long the child takes for a whole batch, or 0.0 if that is not known."""
 
-    def receive(self, message: Message) -> None:
-        """Handle a message that the child sent after loading."""
-
     def fail_pending(self) -> None:
         """Fail all waiting requests because the child process died, hung or was closed. May be called more than once."""
 
 
 class ModelProcess:
-    """Starts, monitors and stops the child process that runs one model. `activity` counts the child's messages, to detect a hang."""
+    """Starts, monitors and stops the child process that runs one model."""
 
     def __init__(self, spec: ModelSpec, client: ProcessClient, launcher: ChildLauncher, *, stall_timeout_s: float, logs: ModelLogs) -> None:
         self._launcher = launcher
@@ -65,7 +62,6 @@ class ModelProcess:
         self._is_closed = False
         self._loaded: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self.activity = 0
 
     @property
     def is_open(self) -> bool:
@@ -84,11 +80,6 @@ class ModelProcess:
     def is_stopped(self) -> bool:
         """Return whether a signal or a debugger has stopped the child."""
         return self._child is not None and self._child.is_stopped()
-
-    def send(self, message: Message) -> None:
-        """Queue a message for the child. Drop it if the child has exited."""
-        if self._child is not None:
-            self._child.send(message)
 
     @asynccontextmanager
     async def lend_file(self, borrowed_path: Path, descriptor: int) -> AsyncIterator[Path]:
@@ -143,7 +134,7 @@ class ModelProcess:
         while self._child is not None and not (await asyncio.wait({awaited}, timeout=CHECK_S))[0]:
             has_pending = not self._loaded.done() or self._client.has_pending()
             ticks = self._child.cpu_ticks() if has_pending else None
-            stalled_s = detector.check(has_pending=has_pending, messages=self.activity, cpu_ticks=ticks)
+            stalled_s = detector.check(has_pending=has_pending, cpu_ticks=ticks)
             if stalled_s < self._stall_timeout_s:
                 continue
             if self._child.is_stopped() or stalled_s >= idle_limit_s(SLEEP_MULTIPLE * self._stall_timeout_s, self._client.batch_s()):
@@ -174,10 +165,7 @@ class ModelProcess:
             await self._child.kill()
 
     def _on_message(self, message: Message) -> None:
-        self.activity += 1
-        if message.get("is") not in ("ready", "load_failed"):
-            self._client.receive(message)
-        elif not self._loaded.done():
+        if not self._loaded.done():
             self._loaded.set_result(message)
 
     def mark_lost(self, why: str) -> None:

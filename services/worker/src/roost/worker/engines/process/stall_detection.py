@@ -1,4 +1,4 @@
-"""Detect a stalled process: one with pending requests that sends no output and uses no CPU time. No IO.
+"""Detect a stalled process: one with pending requests that uses no CPU time. No IO.
 
 Idle CPU alone is no sign of a hang: Vulkan and Metal sleep through a batch, and so does a process that waits for its disk.
 """
@@ -22,12 +22,12 @@ class StallDetector:
     """
 
     def __init__(self) -> None:
-        self._seen: tuple[int, int] | None = None
+        self._seen: int | None = None
         self._stalled_checks = 0
 
-    def check(self, *, has_pending: bool, messages: int, cpu_ticks: int | None) -> float:
+    def check(self, *, has_pending: bool, cpu_ticks: int | None) -> float:
         """Record one check and return the seconds stalled so far. Call this every CHECK_S seconds."""
-        seen = None if cpu_ticks is None or not has_pending else (messages, cpu_ticks)
+        seen = cpu_ticks if has_pending else None
         self._stalled_checks = self._stalled_checks + 1 if seen is not None and seen == self._seen else 0
         self._seen = seen
         return self._stalled_checks * CHECK_S

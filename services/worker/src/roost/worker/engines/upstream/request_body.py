@@ -7,6 +7,7 @@ failover, the output to continue from.
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any, Final, TypeVar
@@ -39,7 +40,7 @@ from roost.relay.routes import (
     Task,
     route_for,
 )
-from roost.relay.stream_rules import continues_at_stop_strings, prefers_rerun
+from roost.relay.stream_rules import RANDOM_SEEDS, continues_at_stop_strings, prefers_rerun
 from roost.worker.engines.upstream.continuation import begun_message, continue_chat, continue_prompt
 from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
@@ -113,7 +114,19 @@ class UpstreamBody:
                 if "prompt" not in fields:
                     raise InvalidField("prompt", "is required; to count a chat's tokens, use /v1/messages/count_tokens")
                 fields["content"] = fields["prompt"]
-        self.prefers_rerun = route.task is Task.GENERATE and prefers_rerun(self.given, spec.engine)
+        self.prefers_rerun = route.task is Task.GENERATE and prefers_rerun(self.given, spec)
+        self._make_repeatable(spec)
+
+    def _make_repeatable(self, spec: ModelSpec) -> None:
+        """Have each attempt on an exact model draw the same random numbers, and use no cached prompt, which is rounded differently."""
+        if not (spec.is_exact and self.route.task is Task.GENERATE):
+            return
+        if self.route is MESSAGES:
+            raise NotServedHere(f"llama.cpp cannot avoid its cache on {MESSAGES.path}", f"forward to {CHAT.path}")
+        self._fields["cache_prompt"] = raw(False)
+        # With one seed, equal prompts would get equal choices.
+        if self.generation_id and self.given("seed") in RANDOM_SEEDS and not self._is_batch:
+            self._fields["seed"] = raw(zlib.crc32(self.generation_id) >> 1)
 
     def _apply_limits(self, spec: ModelSpec) -> None:
         """Apply the model's configured default and maximum for output tokens. Ignore a maximum that is at least the context length."""
@@ -166,8 +179,11 @@ class UpstreamBody:
     @property
     def is_one_generation(self) -> bool:
         """Whether the request has one prompt and one choice, and so takes one slot of the server."""
-        is_batch = "prompt" in self._fields and _BATCH.match(memoryview(self._fields["prompt"])) is not None
-        return not is_batch and self.choices == 1
+        return not self._is_batch and self.choices == 1
+
+    @property
+    def _is_batch(self) -> bool:
+        return "prompt" in self._fields and _BATCH.match(memoryview(self._fields["prompt"])) is not None
 
     @property
     def choices(self) -> float:

@@ -24,7 +24,7 @@ from roost.worker.checksums import (
     is_stamped,
     stamp_of,
 )
-from roost.worker.engines.gguf.engine import draft_of
+from roost.worker.engines.gguf.companions import draft_of
 from roost.worker.model_files.download.hub_names import HubNames
 from roost.worker.model_files.fetch_job import STALL_S, FetchJob, Report
 from roost.worker.model_files.store.confinement import check_confined

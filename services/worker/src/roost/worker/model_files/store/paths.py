@@ -24,7 +24,7 @@ from roost.worker.checksums import (
     short_digest,
 )
 from roost.worker.engines.command.command_line import uses_store
-from roost.worker.engines.gguf.engine import downloads_projector, projector_of
+from roost.worker.engines.gguf.companions import downloads_projector, projector_of
 from roost.worker.model_files.store.inventory import FileLease
 
 _UNSAFE: Final = re.compile(r"[^A-Za-z0-9._-]+")

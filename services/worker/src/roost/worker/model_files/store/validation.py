@@ -9,14 +9,14 @@ from typing import Any, Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
-from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
-from roost.service.gguf.architectures import is_known
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER
+from roost.service.gguf.architectures import ENGINE_PACKAGE, is_known
 from roost.service.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
 from roost.service.gguf.kinds import PROJECTOR_ARCHITECTURE
 from roost.worker.checksums import FileVersion, version_of
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
-from roost.worker.engines.gguf.engine import projector_of
-from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES
+from roost.worker.engines.gguf.companions import projector_of
+from roost.worker.engines.gguf.installed import ADOPT_ADVICE
 from roost.worker.engines.gguf.settings import MTP
 
 MAX_HEADERS: Final = 1024  # cached headers; each has a few dozen values
@@ -92,8 +92,8 @@ class FileValidator:
 
 def why_unsupported(spec: ModelSpec, architecture: str, trained_tokens: int) -> str:
     """Return why an entry cannot run a GGUF file with this architecture and context length, as a verb phrase, or ""."""
-    if architecture and spec.engine in PACKAGES and not is_known(PACKAGES[spec.engine], architecture):
-        why = f"has the architecture {architecture[:64]!r}, which the llama.cpp of {PACKAGES[spec.engine]} does not support"
+    if architecture and spec.engine == LLAMA_SERVER and not is_known(architecture):
+        why = f"has the architecture {architecture[:64]!r}, which the llama.cpp of {ENGINE_PACKAGE} does not support"
         return f"{why}; try a newer version or another engine, or {ADOPT_ADVICE}"
     if spec.has_file and spec.context_tokens == 1:  # llama.cpp would abort
         return "needs a limits.context_tokens of at least 2"

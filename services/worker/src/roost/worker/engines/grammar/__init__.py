@@ -1,0 +1,1 @@
+"""Write GBNF, the grammars with which llama.cpp constrains its output."""
