@@ -12,5 +12,5 @@ def install_gpus(tmp_path, monkeypatch):
 @pytest.fixture
 def server_gpus(install_gpus, monkeypatch):
     """As `install_gpus`, for tests that run only stand-in servers: llama.cpp is not probed, which saves a process."""
-    monkeypatch.setattr("roost.worker.gpu.discovery.PACKAGES", {"llama-server": "not_installed"})
+    monkeypatch.setattr("roost.worker.gpu.discovery.has_llama_cpp", lambda: False)
     return lambda *sizes, **options: install_gpus(*sizes, llama_cpp=False, **options)

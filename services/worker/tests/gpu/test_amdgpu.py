@@ -34,7 +34,7 @@ def install_amd(tmp_path, monkeypatch):
     """
     root = tmp_path / "root"
     monkeypatch.setattr("roost.worker.gpu.amdgpu.ROOT", root)
-    monkeypatch.setattr("roost.worker.gpu.discovery.PACKAGES", {"llama-server": "not_installed"})
+    monkeypatch.setattr("roost.worker.gpu.discovery.has_llama_cpp", lambda: False)
 
     def write(path, text=""):
         path.parent.mkdir(parents=True, exist_ok=True)
