@@ -1,7 +1,5 @@
 """Settings for all tests. Hypothesis is seeded and has no deadline, so that no result depends on chance or machine speed."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

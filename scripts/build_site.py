@@ -3,8 +3,6 @@
 The Markdown pages and the files that they link to are first copied to a temporary folder. A broken link fails the build.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

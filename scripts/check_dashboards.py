@@ -1,7 +1,5 @@
 """Type-check the dashboards against Grafana's own schema. The argument is a folder for the tools, which npm installs at the first run."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Check that this commit can be released: the changelog and the experiments have its version, the tree is clean, and the tag is unused."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Render the `roost` command's --help as a Markdown page and as a man page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import cast

@@ -5,8 +5,6 @@ placed next to its source in the wheel, and Python imports it in preference. MYP
 faster but is unsuitable for benchmarks.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

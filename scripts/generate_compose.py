@@ -3,8 +3,6 @@
 With `--check`, write nothing and exit with 1 if a file is stale.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from pathlib import Path

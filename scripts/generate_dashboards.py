@@ -1,7 +1,5 @@
 """Write the Grafana dashboards defined in `scripts/dashboards`. With `--check`, exit 1 if a file is out of date."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each table goes between `<!-- generated: NAME -->` and `<!-- end -->`. With `--check`, write nothing and exit with 1 if a file is stale.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

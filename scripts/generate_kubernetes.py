@@ -5,8 +5,6 @@ A chart cannot read outside its folder, so the rules and dashboards are copied i
 Helm comes from scripts/install_kubernetes.sh, or else from PATH.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,15 +5,14 @@ constants are marked `Final`, and non-frozen dataclasses (such as those of `roos
 shift traceback line numbers relative to the shipped source.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-_FUTURE = "from __future__ import annotations"
-_NEEDED = """; from dataclasses import dataclass; from typing import TYPE_CHECKING, ClassVar, Final
+# mypyc evaluates annotations at once, unless it is told not to.
+_NEEDED = """
+from __future__ import annotations; from dataclasses import dataclass; from typing import TYPE_CHECKING, ClassVar, Final
 if TYPE_CHECKING: from mypy_extensions import mypyc_attr"""
 # Types that cannot form reference cycles. A class with only such fields needs no garbage collector tracking.
 _DATA = {
@@ -47,12 +46,14 @@ class _Field(NamedTuple):
 def spelled_out(source: str) -> str:
     """Return equivalent source that mypyc compiles better. Raises ValueError if a dataclass uses an unsupported feature."""
     lines = source.split("\n")
-    for statement in ast.parse(source).body:
+    statements = ast.parse(source).body
+    for statement in statements:
         if isinstance(statement, ast.ClassDef):
             _write_methods(statement, lines)
         elif isinstance(statement, ast.Assign | ast.AnnAssign):
             lines[statement.lineno - 1] = _as_final(statement, lines[statement.lineno - 1])
-    return "\n".join(lines).replace(_FUTURE, _FUTURE + _NEEDED, 1)
+    lines[(statements[0].end_lineno or 0) - 1] += _NEEDED  # after the docstring
+    return "\n".join(lines)
 
 
 def _as_final(statement: ast.Assign | ast.AnnAssign, line: str) -> str:

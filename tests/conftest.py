@@ -1,7 +1,5 @@
 """Clusters of real processes for the tests that cross services."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 `bench_capacity.py [--runs 3] [--seconds 100]`. Each cluster has real processes with the simulated engine, and gets the same requests.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ Start both first, with the same models:
     roost serve my-models --port 8081
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import time

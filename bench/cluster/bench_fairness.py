@@ -9,8 +9,6 @@ takes about 2 s. The quiet tenant sends 0.3 requests per second for one model. T
 Exits 1 if a flood raises the quiet tenant's p95 by more than 2 cold starts.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

@@ -4,8 +4,6 @@
 PSS divides shared pages among the processes that map them, so run no other Python program from the same environment meanwhile.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -4,8 +4,6 @@
 bench_request_path.py: one without a database, one with 1 key, and one with all the models and keys.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

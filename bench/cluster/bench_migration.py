@@ -7,8 +7,6 @@ stream's worker is drained as by `roost drain`; this repeats every 20 tokens. Wi
 The pause is the client's gap between the tokens before and after a migration. Exits 1 if a migration did not happen.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import importlib.util

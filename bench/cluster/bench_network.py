@@ -4,8 +4,6 @@
 a stand-in, and the copied file has random bytes. Each figure is the median of the rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

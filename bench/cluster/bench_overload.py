@@ -12,8 +12,6 @@ Capacity is the token rate with every slot busy and no deadlines. A trial then s
 Prints each trial and the medians. Exits 1 if the median goodput is under 0.9, or the median share of cut requests is 2% or more.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

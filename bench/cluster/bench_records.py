@@ -4,8 +4,6 @@
 `bench_records.py read [--records 10000000] [--database URL]` fills an empty database with 30 days of requests and times its queries.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import random

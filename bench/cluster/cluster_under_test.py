@@ -1,7 +1,5 @@
 """A local cluster of real processes whose workers run the simulated engine."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

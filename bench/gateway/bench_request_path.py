@@ -6,8 +6,6 @@ Roost is also called over gRPC. Install smg in an environment of its own.
 A peer that is not found is left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

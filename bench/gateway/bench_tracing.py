@@ -5,8 +5,6 @@ load affects them equally. A request generates 1 simulated token. `off`: no expo
 `sampled`: every request's spans are exported. Figures are medians over rounds; ratios are taken within a round.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

@@ -10,8 +10,6 @@ A run is skipped if its rules never fired with the default scheduler, because it
 rules together. `--keep FILE` caches results, so that an interrupted benchmark resumes; delete the file when the scheduler changes.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

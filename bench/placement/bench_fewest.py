@@ -8,8 +8,6 @@ first seed for 99%. Where bursts keep LRU below 95% on any number, the objective
 the traced agents without a `size` beside 20 quiet models, against whole GPUs for their model.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -8,8 +8,6 @@ has 95% of such requests or, if bursts put that out of its reach, nearly its bes
 of GPUs in a worker.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import multiprocessing

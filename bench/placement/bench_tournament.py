@@ -22,8 +22,6 @@ time divided by N. A scheduler without a time scale of its own then waits 1/N as
 `--keep FILE` caches results. Baseline results stay valid when the default policy changes; `--label` names the default policy's version.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

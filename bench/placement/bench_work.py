@@ -16,8 +16,6 @@ docs/internals/simulator.md. Each part draws its clusters from the seed, and pri
 - `models`: the agents' 6 models, one to a worker; the mean step against the best fixed split. `shift` swaps two models' demand halfway.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 from collections.abc import Callable, Iterator

@@ -10,8 +10,6 @@ The simulator's prediction replays each run's arrivals, at the speeds that Roost
 The exit status is 1 if Roost's tokens exceed 1.05 times smg's, or if one server gets under 30 % of them.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -11,8 +11,6 @@ largest size divided by the time at 100 workers.
 and each worker holds 6 one-GPU models and a two-GPU model. The two clusters decide in turns, and the exit code is 1 if a ratio exceeds 1.5.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -7,8 +7,6 @@ load and decision outcomes. Decisions are requested open-loop on one stream. Pri
 coordinator's CPU use.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

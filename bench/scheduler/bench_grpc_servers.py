@@ -13,8 +13,6 @@ Decisions are measured on a cluster with enough capacity, and on an `overloaded`
 most decisions consider a new replica.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

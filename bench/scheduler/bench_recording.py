@@ -7,8 +7,6 @@ call on the event loop thread, with the writer thread running. Bytes are per dec
 scheduler blocks when a new file starts.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -7,8 +7,6 @@ replica reports work, and its requests change as decisions are confirmed. The tw
 a checkout, the baseline is this one.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

@@ -7,8 +7,6 @@ over rounds of Schedule's rate divided by the echo's. Server CPU is measured by 
 relative rate of a saturated server, and is steadier on a busy machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -6,8 +6,6 @@ Five scheduler servers (scheduler_server.py) run at once and are called in short
 equally. A ratio is the median over rounds of a server's rate divided by its baseline's. The CPU ratio uses the server's own time per call.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -6,8 +6,6 @@ consider a new replica.
 This is a separate program so that its CPU time can be measured apart from its clients'. `server` starts it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

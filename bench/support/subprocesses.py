@@ -1,7 +1,5 @@
 """Start the processes under test, and read their CPU time from /proc."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

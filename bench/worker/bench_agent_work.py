@@ -13,8 +13,6 @@ that the server reports as computed, as a multiple of those of a perfect prefix 
 Then 4 subagents take one step on a real model, and the time until the last has its answer is measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -10,8 +10,6 @@ The models are copies of SmolLM2 135M, set up as in bench_swapping.py. A sweep h
 - batch: `roost batch` runs shuffled lines over 8 models, with memory for 2.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

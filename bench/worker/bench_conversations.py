@@ -15,8 +15,6 @@ Ollama reports no such count. Builds differ in speed: conda-forge's llama.cpp, w
 therefore shows each contender's prefill speed, as the tokens of a first turn on a loaded model over the time of its whole response.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

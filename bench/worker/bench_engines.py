@@ -10,8 +10,6 @@ The figures are medians in tokens per second, of whole unstreamed completions. T
 below 0.9 times llama.cpp's.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -11,8 +11,6 @@ the tests, so it shows placement and not speed. llama.cpp's fitting gets Roost's
 The exit status is 1 if Roost's RSS exceeds 1.25 times llama.cpp's, or if it reads over 1.1 times as much from RAM.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

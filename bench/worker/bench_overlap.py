@@ -13,8 +13,6 @@ Both are loaded at once and take turns. Each figure is the median of the rounds,
 The exit status is 1 if a required figure is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

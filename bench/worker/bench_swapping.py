@@ -23,8 +23,6 @@ With --agents, there is memory for 1 model too, and each agent has its own. An a
 proper tool calls, and Ollama offers no tools for it, so they are plain text: Roost has to learn that the agents return.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -7,8 +7,6 @@ and straight to that server's port, in turns and in alternating order, after one
 which defeats prefix caching. The exit status is 1 if a stream fails or the median ratio is below 0.9.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

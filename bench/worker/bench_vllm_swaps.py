@@ -12,8 +12,6 @@ Each part has its own worker, and its first start of each model is not counted.
 The exit status is 1 if a required figure is missed, or if a text differs from the plain part's.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Fixtures for the CLI tests. The stand-ins are in the client's tests/support."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Subcommands are discovered from the entry points of installed distributions."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import re
 import sys

@@ -1,7 +1,5 @@
 """Adding and removing models in a catalogue file preserves the rest of its text."""
 
-from __future__ import annotations
-
 import json
 import os
 import tomllib

@@ -1,7 +1,5 @@
 """The CLI as a script calls it: real processes against stand-ins that implement the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

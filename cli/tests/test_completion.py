@@ -1,7 +1,5 @@
 """Shell tab completion, invoked as bash does."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The CLI against servers that require mutual TLS."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Joining and renewal between the real enrolment server and client, over TLS on loopback, with an injected clock."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -1,7 +1,5 @@
 """The CLI's helpers: exit codes, Ctrl-C handling, load generation and tables."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import random

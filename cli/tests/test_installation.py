@@ -1,7 +1,5 @@
 """The commands that add extras to each kind of installation. test_distribution.py runs some of them."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """The table of firing alerts. It is generated from the rules and from Alertmanager's inhibit rules, so that all three agree."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The caches dashboard: why models are loaded again, and why prompts are computed again."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dashboards.expressions import MODEL_FILTERS, TARGET, maximum, mean, named, nonzero_rate, rate, total

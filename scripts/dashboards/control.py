@@ -1,7 +1,5 @@
 """The workers and processes dashboard: the hardware, which worker is slow, and whether Roost's own processes are well."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dashboards.expressions import (

@@ -3,8 +3,6 @@
 `$cluster`, `$job`, `$instance` and `$model` are dashboard variables. Each defaults to ".*", which also matches a missing label.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 FILTERS: Final = 'cluster=~"$cluster", job=~"$job", instance=~"$instance"'

@@ -1,7 +1,5 @@
 """The overview dashboard: five questions, in the order in which an operator asks them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Describe dashboards as dataclasses, and render them as Grafana JSON (the classic model, at its last version, SCHEMA_VERSION)."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The table of what is wrong now. Unlike an alert, a row needs no minimum of time or evidence."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dashboards.expressions import FILTERS, MODEL_FILTERS, NOW, TARGET, increase, labelled, maximum, named, selector, total

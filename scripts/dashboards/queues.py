@@ -1,7 +1,5 @@
 """The requests dashboard: who fails and who waits, by model and tenant."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dashboards.expressions import FAILED, MODEL_FILTERS, maximum, mean, nonzero_rate, quantile, rate, total

@@ -1,7 +1,5 @@
 """The dashboard to which alerts link: the sections of the manual that the rules name, each in a panel with the rules' number."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final, NamedTuple

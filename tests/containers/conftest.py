@@ -1,7 +1,5 @@
 """Fixtures: the Docker engine, if one is available, and the Compose stacks. An idle stack still uses CPU, so none outlives its module."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Run a Compose stack with its own project name, ports, volumes and image tag, so that it conflicts with nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Helpers that call a running stack as a user on the host would."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """A running cluster with a `.env`, a proxy, required keys, and containers that its user has added. The last tests change the cluster."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

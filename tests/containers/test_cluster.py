@@ -1,7 +1,5 @@
 """The compose cluster, end to end: generate, scrape, look at the dashboard, lose a worker, stop. The tests run in this order."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The compose file's guarantees for every service, as Compose parses it."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

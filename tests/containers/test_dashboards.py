@@ -3,8 +3,6 @@
 The cluster runs as local processes in hybrid mode. Only Prometheus is a container.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

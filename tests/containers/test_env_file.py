@@ -1,7 +1,5 @@
 """What each service of each cluster gets from `.env`, as Compose parses it."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

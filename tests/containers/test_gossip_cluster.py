@@ -1,7 +1,5 @@
 """The compose cluster without a coordinator: any sidecar serves, and no failure stops the others. The tests run in this order."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """Grafana's provisioning, checked without Grafana: what it points at exists and every panel says what it shows."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

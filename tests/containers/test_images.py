@@ -1,7 +1,5 @@
 """Image contents: only the packages of the service's own extra, no build tools, and no root user."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Prometheus's own tool on our configuration, rules and their tests."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

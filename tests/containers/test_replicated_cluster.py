@@ -1,7 +1,5 @@
 """The compose cluster with 2 gateways, 3 coordinators and 3 etcd members: one of each may die. The tests run in this order."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.containers.stack import BUILD_DEADLINE_S, COORDINATORS, SIDECARS, STACK_DEADLINE_S, WORKERS, Stack, eventually, succeed

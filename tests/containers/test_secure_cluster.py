@@ -1,7 +1,5 @@
 """The compose cluster with authentication: its user has access and anonymous callers do not. The tests run in this order."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

@@ -1,7 +1,5 @@
 """2 workers and 12 models, where one worker can load none of them: clients notice nothing, in either mode."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

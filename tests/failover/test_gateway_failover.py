@@ -1,7 +1,5 @@
 """Kill -9 real processes behind or beside a gateway while OpenAI's client streams through it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Killing a process affects only its own requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

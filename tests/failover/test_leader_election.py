@@ -1,7 +1,5 @@
 """Leader election among 3 real coordinators through etcd, with one killed and one paused and resumed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

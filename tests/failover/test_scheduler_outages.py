@@ -1,7 +1,5 @@
 """What clients see during scheduler failures and overload, on real processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

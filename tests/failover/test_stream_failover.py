@@ -1,7 +1,5 @@
 """Streams survive their workers: real processes are killed and paused, and clients get every token exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

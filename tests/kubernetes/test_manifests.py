@@ -3,8 +3,6 @@
 No API server is involved; test_chart_on_api_server.py uses one.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Run the manual's examples for HTTP clients and proxies against a gateway, changing only the ports."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

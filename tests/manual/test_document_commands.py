@@ -3,8 +3,6 @@
 Commands that cannot run here are listed in `SKIPPED` with the reason.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Parse every model catalogue in the manual and in examples/."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run the commands of the README and the quickstart against real local clusters."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

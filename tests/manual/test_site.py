@@ -1,7 +1,5 @@
 """Build the documentation site, which fails on any broken link."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

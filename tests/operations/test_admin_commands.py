@@ -1,7 +1,5 @@
 """Operators can cancel what they start, on real processes through the coordinator."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

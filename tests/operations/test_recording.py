@@ -1,7 +1,5 @@
 """Recordings of real processes replay to the same decisions after a stop, a kill or a file rotation."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

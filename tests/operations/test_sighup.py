@@ -1,7 +1,5 @@
 """SIGHUP reloads files. It must be safe during startup, because the sender cannot know how far a process has got."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

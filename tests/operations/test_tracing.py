@@ -1,7 +1,5 @@
 """Trace one request across its processes with OpenTelemetry. A receiver in this process stands in for the collector."""
 
-from __future__ import annotations
-
 import http.client
 import http.server
 import queue

@@ -1,7 +1,5 @@
 """`roost traffic --gateway` against a real gateway and cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Roost as users install it: one distribution, built from the source roots and installed without a checkout."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

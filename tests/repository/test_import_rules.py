@@ -1,7 +1,5 @@
 """Import rules: a package's name says whether it is pure, pure packages import only each other, and there are no cycles."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Check the repository conventions that the linters and the test runner depend on."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

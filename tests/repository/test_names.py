@@ -1,7 +1,5 @@
 """Names: install hints name our distribution, public definitions are used, and class names are unique."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The dependencies resolve to wheels on Linux and macOS, x86-64 and arm64, so that no install needs a compiler."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Test the checks behind `make release`."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A coordinator's list of spare replicas reaches the worker that needs memory through the client. Uses real processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

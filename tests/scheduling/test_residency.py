@@ -1,7 +1,5 @@
 """More models than memory: loads and evictions happen, nothing fails, and the cluster counts as its clients do."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Shadow decisions: a coordinator compares its choice with a sidecar's and exports the regret. Real servers run in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import urllib.request

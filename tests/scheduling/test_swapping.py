@@ -1,7 +1,5 @@
 """More models than memory, on real processes: loads are shared, no request that can queue is rejected, and priorities hold."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

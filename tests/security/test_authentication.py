@@ -1,7 +1,5 @@
 """A cluster with authentication: real processes, with certificates and tokens created as documented."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

@@ -1,7 +1,5 @@
 """A cluster made by `roost init` and `roost join` outlives its first certificates. The machines are loopback addresses."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 Each machine is a network namespace with its own host name and home folder. A bridge joins them, and none reaches any other network.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

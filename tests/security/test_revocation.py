@@ -1,7 +1,5 @@
 """A revoked certificate loses its open connections and gets no new ones, as a client and as a server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

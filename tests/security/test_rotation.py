@@ -1,7 +1,5 @@
 """Certificates, tokens and gossip keys are rotated under load as documented: no request fails and no stream is interrupted."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

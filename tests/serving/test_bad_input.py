@@ -1,7 +1,5 @@
 """Every bad input gets its documented response, and everything else keeps running."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from typing import cast

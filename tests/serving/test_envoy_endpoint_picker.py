@@ -1,7 +1,5 @@
 """The real Envoy in front of 2 workers with a model server each, configured as in the manual and as Envoy AI Gateway does it."""
 
-from __future__ import annotations
-
 import json
 import select
 import socket

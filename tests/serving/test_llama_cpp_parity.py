@@ -1,7 +1,5 @@
 """Compare the gateway's chunks with those of llama.cpp's own server, using OpenAI's client and the same model and prompts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A client that has no generated code: it learns the services by reflection and speaks JSON, as grpcurl does."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Open the web console in a real Chromium. REWRITE_PICTURES=1 regenerates the screenshots in the docs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

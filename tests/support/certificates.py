@@ -1,7 +1,5 @@
 """Certificates for tests of TLS, made by openssl: an authority, and a server and a client that it signed."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

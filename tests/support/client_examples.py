@@ -1,7 +1,5 @@
 """Extract the manual's examples for HTTP clients and proxies, and install the tools that they need."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

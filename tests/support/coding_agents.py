@@ -3,8 +3,6 @@
 Each gets an empty home folder, with telemetry and update checks off. Any request for another host goes to a stand-in proxy that rejects it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A coordinator, one worker and a gateway that serve catalogues from examples/servers."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

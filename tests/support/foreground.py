@@ -1,7 +1,5 @@
 """Run a long-lived command such as `roost init` in the foreground of a pretend terminal, and wait for what it prints or does."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

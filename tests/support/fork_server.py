@@ -3,8 +3,6 @@
 Run as a program, this file is that server. It reads commands from the socket on its stdin and exits when the socket closes.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import gc

@@ -1,7 +1,5 @@
 """A gateway as a process of its own."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each paragraph has event lines, a "----" line, and the lines that `play` returns
 REWRITE_HISTORIES=1, the effects are written to the file instead of compared: review the diff.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

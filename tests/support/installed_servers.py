@@ -4,8 +4,6 @@ Programs are looked up in $ROOST_TEST_SERVERS/bin (default: ~/.cache/roost/test-
 scripts/install_model_servers.sh installs them there.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

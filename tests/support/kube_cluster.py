@@ -3,8 +3,6 @@
 scripts/install_kubernetes.sh installs the programs. They never see the user's kubeconfig or Helm settings.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -3,8 +3,6 @@
 Waiting is done on the coordinator's own WatchClusterState stream, never by sleeping, and every wait has a deadline.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

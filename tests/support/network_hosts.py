@@ -1,7 +1,5 @@
 """Hosts in network namespaces, with NAT, outages, delay and rate limits. The switch has a namespace too, so none reaches a real network."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

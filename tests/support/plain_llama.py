@@ -6,8 +6,6 @@
 The Python binding has no command line, so this calls the parser by its C++ symbol.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import sys

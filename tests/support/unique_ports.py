@@ -3,8 +3,6 @@
 The range is below the ports that `roost` picks for local clusters, and far below the ephemeral range.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Run the traced agents on one 8B model, beside quiet models that share its GPUs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from random import Random

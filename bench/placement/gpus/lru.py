@@ -1,7 +1,5 @@
 """The rivals, which see every server without delay. `Lru` loads on a miss, adds a replica while all are crowded, and evicts by age."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field

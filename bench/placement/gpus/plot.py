@@ -1,7 +1,5 @@
 """Draw the GPUs that each system needs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Run Roost's scheduler and worker cores on simulated GPUs. An entry without a `size` gets the worker's own recipe and options."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The rival that keeps every model loaded, in a layout that is chosen with hindsight."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

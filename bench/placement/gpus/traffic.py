@@ -1,7 +1,5 @@
 """Draw traffic for many models from ServeGen's customers, Azure's chats and Chatbot Arena, and score a run of it."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import json

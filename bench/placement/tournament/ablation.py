@@ -14,8 +14,6 @@ A case's score is the mean TTFT, p95 TTFT and number of model loads. A rule's wo
 score without the rule divided by the score with it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

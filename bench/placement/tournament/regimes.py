@@ -4,8 +4,6 @@ Requests are sampled from the regime and a seed, so every policy gets the same o
 response, so only their distribution is the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile

@@ -1,7 +1,5 @@
 """Simulate a placement policy on one cluster and workload, and score it against the best other policy on each TTFT statistic."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace

@@ -1,7 +1,5 @@
 """Draw clusters of simulated batching servers, and replay a trace on one."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator

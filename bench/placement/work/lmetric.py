@@ -3,8 +3,6 @@
 It is given more than Roost has: every block of each prompt, and each worker's requests without any delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from random import Random

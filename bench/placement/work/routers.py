@@ -1,7 +1,5 @@
 """Start two small vLLMs, and Roost and smg in front of them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The default log folder of `roost up`."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tempfile

@@ -1,7 +1,5 @@
 """The processes, ports and arguments of `roost up`."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """`roost up` and `roost serve` keep the database that their state folder last used."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

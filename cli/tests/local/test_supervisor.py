@@ -1,7 +1,5 @@
 """The supervisor of `roost init` and `roost join`, with stand-in services. test_certificate_renewal.py restarts real ones."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

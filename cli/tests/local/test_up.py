@@ -1,7 +1,5 @@
 """`roost up` with real coordinator and worker processes: it starts, serves, reports, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`roost up --mode gossip`: real sidecars and workers, each a process, and no coordinator."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`roost up --coordinators 3` with real processes, including 3 etcd members."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Untrusted text that the CLI prints must not control the terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -1,7 +1,5 @@
 """`roost doctor` reports each injected fault, and nothing on a healthy cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

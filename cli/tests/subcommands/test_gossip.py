@@ -1,7 +1,5 @@
 """The gossip subcommands `members` and `keys`, against a stand-in sidecar."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """`roost replay` and `roost explain --file`, on recordings made by a scheduler in this process."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

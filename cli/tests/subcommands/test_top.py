@@ -1,7 +1,5 @@
 """`roost top`: its display and keys, and an end-to-end run on an 80 x 24 terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import io

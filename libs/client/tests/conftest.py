@@ -1,7 +1,5 @@
 """Fixtures for the client's tests. The stand-ins are in support/client_peers.py."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack

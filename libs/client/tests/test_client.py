@@ -1,7 +1,5 @@
 """The client against stand-ins: its requests, its retries and its results."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Successive waits that share one timer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 

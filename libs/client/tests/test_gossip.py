@@ -1,7 +1,5 @@
 """The client of a gossip sidecar."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """A client reuses the unchanged models of its last list, and decodes a long list without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 from roost.client.codec import ModelListDecoder

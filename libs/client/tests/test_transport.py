@@ -1,7 +1,5 @@
 """Unit tests of the client's pure parts and its channel pool."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Operator commands, on a real server with workers that respond."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Workers' streams on a real server: epochs, broken and replaced streams, silence, bad reports."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import urllib.request

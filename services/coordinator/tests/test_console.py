@@ -1,7 +1,5 @@
 """The console of a running coordinator, over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

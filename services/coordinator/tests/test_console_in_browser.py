@@ -1,7 +1,5 @@
 """The console in a real Chromium."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """A coordinator's own view of whether it is the leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.cluster.errors import NotLeading

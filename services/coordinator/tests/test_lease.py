@@ -1,7 +1,5 @@
 """Leader election through a Kubernetes Lease. A stand-in enforces the API's rules; tests/kubernetes uses a real API server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

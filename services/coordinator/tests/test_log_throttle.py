@@ -1,7 +1,5 @@
 """Throttling repeated log lines."""
 
-from __future__ import annotations
-
 from roost.coordinator.worker_events import LogThrottle
 
 

@@ -1,7 +1,5 @@
 """The names, types, labels and values of the coordinator's metrics, as Prometheus sees them."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Arbitrary input on the coordinator's ports: JSON by reflection, garbage, and Prometheus scrapes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

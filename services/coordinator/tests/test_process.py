@@ -1,7 +1,5 @@
 """`python -m roost.coordinator` as a process: its output, shutdown and startup errors."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Scheduling on a real server: unary, pipelined, rejected and queued requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

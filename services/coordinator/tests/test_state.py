@@ -1,7 +1,5 @@
 """The coordinator's cluster state, as a snapshot and as a watch."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

@@ -1,7 +1,5 @@
 """Command streams: every command gets exactly one result."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

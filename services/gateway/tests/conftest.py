@@ -1,7 +1,5 @@
 """A gateway in front of a stand-in cluster (libs/client/tests/support), and OpenAI's official client."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Write coalescing: a gateway's writes in one event loop iteration are sent together, and none is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Embeddings through OpenAI's client and through gRPC, from a worker that supports them."""
 
-from __future__ import annotations
-
 import grpc
 import openai
 import pytest

@@ -1,7 +1,5 @@
 """A finished request is freed from the gateway's memory without the garbage collector, which may not run for minutes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A request's time in a queue or on a worker does not use up the time for which the gateway retries it."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from generation_stages import generations_over

@@ -1,7 +1,5 @@
 """A few nodes on a lossless, instant network, with a test-controlled clock."""
 
-from __future__ import annotations
-
 import random
 
 from roost.gossip.protocol.config import LAN, Address, Bounds, Config, StateParameters, SwimParameters

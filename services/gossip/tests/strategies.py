@@ -1,7 +1,5 @@
 """Hypothesis strategies for every gossip message."""
 
-from __future__ import annotations
-
 import ipaddress
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """Columnar digests: every comparison method gives the same differences as comparing rows."""
 
-from __future__ import annotations
-
 import struct
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Replay attack: every datagram of an encrypted cluster is recorded and resent to the same member after a restart, and to others."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The seeded adversarial simulation, and tests that its checkers detect violations."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

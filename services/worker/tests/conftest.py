@@ -1,7 +1,5 @@
 """Model files that the engine tests and the model store tests share."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The worker's Prometheus exposition, compared with a golden file."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

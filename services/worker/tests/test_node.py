@@ -1,7 +1,5 @@
 """WorkerNode from plain synchronous code, with a coordinator in another thread's loop."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Requests through slots and the model cache, with a test-controlled engine."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """roost.v1.Worker over a real gRPC server."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Settings of the worker."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from pathlib import Path

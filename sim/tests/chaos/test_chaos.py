@@ -1,7 +1,5 @@
 """The chaos runner's logic without processes, and a few scenarios on real ones, judged by tokens and failures but never by timing."""
 
-from __future__ import annotations
-
 import json
 import random
 import tempfile

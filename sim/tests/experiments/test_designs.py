@@ -1,7 +1,5 @@
 """The experiment designs: their runs, conclusions and reports."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Experiment 6: keep-alive policies, on handwritten cases and through the experiment's program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

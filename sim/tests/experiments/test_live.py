@@ -1,7 +1,5 @@
 """A run on real processes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Experiment 5: one episode runs in both modes, and verdicts follow from the numbers."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.lab.experiments.migration import (

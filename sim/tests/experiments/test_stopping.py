@@ -1,7 +1,5 @@
 """Interrupting `roost experiment`: from the terminal, which signals the whole process group, and from its parent."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

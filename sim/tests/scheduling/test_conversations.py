@@ -1,7 +1,5 @@
 """Long chats on clusters that swap models: a turn returns to its KV cache, or has it copied."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from statistics import fmean

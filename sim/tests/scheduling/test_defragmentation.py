@@ -1,7 +1,5 @@
 """Defragmentation: 2 small models each hold half of a worker's memory, and a request needs a whole worker, so one worker is freed."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.cluster.catalogue import ModelSpec

@@ -1,7 +1,5 @@
 """A worker that cannot load: each model fails on it once, no client sees an error, and it is used again after a repair."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Users who wait for each response: a lone user's switch costs one load, and several users still share loads."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

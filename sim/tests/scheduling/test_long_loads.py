@@ -1,7 +1,5 @@
 """Clusters of batching servers with more models than memory, where a load takes up to minutes."""
 
-from __future__ import annotations
-
 from statistics import fmean
 
 import pytest

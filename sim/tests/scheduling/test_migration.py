@@ -1,7 +1,5 @@
 """Long responses hold all memory when a request for an absent model arrives: streams migrate and lose nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.sim import Ask, Delays, Reports, Simulation

@@ -1,7 +1,5 @@
 """Periodically requested models, in a cluster with memory for half of them."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.placement.plans.registry import DEFAULT_PLANS

@@ -1,7 +1,5 @@
 """Replicas follow demand when memory is full."""
 
-from __future__ import annotations
-
 from tournament.regimes import DRIFTING, UNEQUAL, Regime
 from tournament.scoring import PolicyRun, simulate_policy
 

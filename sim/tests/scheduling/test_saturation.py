@@ -3,8 +3,6 @@
 Whole clusters run in virtual time, with the scheduler's queues, the reports and the workers' queues.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Tenants that share a cluster, in virtual time: shares by weight, and a quiet one beside one that floods."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from statistics import median

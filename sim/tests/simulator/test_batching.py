@@ -1,7 +1,5 @@
 """Simulated batching servers: step times, the bounded prefix cache, and faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Unit tests of the simulator's parts: time, randomness, arrivals and run statistics."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from itertools import count, islice, takewhile

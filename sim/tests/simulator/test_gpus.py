@@ -1,7 +1,5 @@
 """Simulated workers with GPUs: no pool is ever over budget, and no request starves, with one- and multi-GPU models."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

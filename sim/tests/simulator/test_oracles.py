@@ -1,7 +1,5 @@
 """Granting parts of a coordinator's knowledge to simulated sidecars: each grant has its stated effect and no other."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

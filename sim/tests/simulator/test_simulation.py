@@ -1,7 +1,5 @@
 """Whole runs: repeatable, complete, and faithful to how the services handle failures."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The simulator against what queueing and caching theory say of the same systems. Tolerances are several standard errors."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import math

@@ -1,7 +1,5 @@
 """The policy tournament: how regimes are drawn, run and scored."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from statistics import fmean

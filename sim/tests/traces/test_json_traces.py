@@ -1,7 +1,5 @@
 """JSON traces as other tools write them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Traces with prefixes: their files, and their replay."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from dataclasses import replace

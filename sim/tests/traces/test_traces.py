@@ -1,7 +1,5 @@
 """Reading recorded requests."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Prints its address on one line, serves until stdin ends.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Engines and models for tests: what each engine must load and what it must reject."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Callable
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Write LoRA adapters with seeded random weights for a GGUF model. llama.cpp loads them, and each changes the model's output."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import gguf

@@ -1,7 +1,5 @@
 """Write tiny random encoder files for llama.cpp: a BERT model, optionally with a reranker's head, and a vision projector."""
 
-from __future__ import annotations
-
 import string
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Write tiny random models: half a megabyte, loaded in milliseconds, the same for the same seed. Their text is noise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path

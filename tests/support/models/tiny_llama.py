@@ -1,7 +1,5 @@
 """Build tiny random Llama models in their published format, with a reference implementation that does not use llama.cpp."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Convert openai/whisper-tiny from the hub to whisper.cpp's model format, without torch."""
 
-from __future__ import annotations
-
 import json
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The results of 2 simulated clusters and of a Python policy, for comparing compiled and plain cores."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 

@@ -1,7 +1,5 @@
 """An OpenAI completions server that responds with its own name and exits on the prompt "die, NAME": `named_server.py NAME PORT`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

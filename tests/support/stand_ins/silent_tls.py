@@ -1,7 +1,5 @@
 """A client that completes the TLS handshake and then never responds, not even to close_notify."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

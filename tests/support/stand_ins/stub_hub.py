@@ -3,8 +3,6 @@
 It can break connections and require a token, and it records its requests.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

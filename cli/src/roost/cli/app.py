@@ -1,7 +1,5 @@
 """Build the `roost` command from the installed subcommand entry points."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import signal

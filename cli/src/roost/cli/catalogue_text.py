@@ -1,7 +1,5 @@
 """Add or remove a model in the text of a model catalogue (models.toml), preserving comments and formatting."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Create a cluster's certificate authority (CA), and sign certificates that name a role such as worker or operator."""
 
-from __future__ import annotations
-
 import datetime as dt
 import fcntl
 import ipaddress

@@ -1,20 +1,15 @@
 """Shell tab completion for model names, worker names and request IDs, fetched from the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
+lazy from collections.abc import Awaitable, Callable
 
 import typer
 
 from roost.cli.connection import connection_of
 from roost.cluster.errors import RoostError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from roost.client import RoostClient
+lazy from roost.client import RoostClient
 
 COMPLETION_TIMEOUT_S: Final = 2.0  # longest acceptable wait for tab completion
 

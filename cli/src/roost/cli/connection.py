@@ -1,7 +1,5 @@
 """Connection options (addresses, TLS, token) shared by all subcommands that call a cluster."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable
@@ -18,6 +16,7 @@ from roost.service.auth.roles import Role
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles, channel_credentials
+lazy from roost.cli.certificates import has_role  # it would slow every command's start
 
 RECONNECT_S = 1.0  # retry interval of --watch after a lost connection
 GATEWAY_SHELL = "gateway-shell"  # the audit log's name for whoever runs commands with a gateway's certificate
@@ -60,8 +59,6 @@ def _has_gateway_certificate(tls: TlsFiles | None) -> bool:
     """Return whether the command runs as a gateway, as under `docker compose exec gateway`. That role must name an operator."""
     if tls is None or tls.certificate is None:
         return False
-    from roost.cli.certificates import has_role  # noqa: PLC0415 - it would slow every command's start
-
     return has_role(tls.certificate, Role.GATEWAY)
 
 

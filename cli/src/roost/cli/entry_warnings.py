@@ -1,7 +1,5 @@
 """Compare an entry of a catalogue file with what is on this machine: its program and its weights."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sysconfig
@@ -17,6 +15,8 @@ from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.size_text import format_size
 from roost.service.gguf.header import BadGguf, read_shape
 from roost.worker.engines.server_flags import has_flag
+lazy from roost.worker.model_files.download.hub_models import has_family, read_local  # needs the worker's extra
+lazy from roost.worker.model_files.store.validation import why_file_unsupported
 
 # With these, the weights may take less memory than their files.
 _SHRINKING_FLAGS: Final = ("--quantization", "-q", "--load-format", "--torchao-config", "--cpu-offload-gb", "--dtype", "--config")
@@ -38,8 +38,6 @@ def server_warnings(spec: ModelSpec) -> Iterator[str]:
         yield f"source of {spec.name}: the server needs the whole folder; write path:{path.parent}"
     if path is None or not spec.size_bytes or has_flag(spec.args, *_SHRINKING_FLAGS):
         return
-    from roost.worker.model_files.download.hub_models import has_family, read_local  # noqa: PLC0415 - needs the worker's extra
-
     model = read_local(spec, path) if has_family(spec) else None
     if model is not None and not model.is_float32 and spec.size_bytes < model.weights_bytes:
         sizes = f"{format_size(spec.size_bytes)} is less than its weights, {format_size(model.weights_bytes)}"
@@ -58,8 +56,6 @@ def gguf_warnings(spec: ModelSpec) -> Iterator[str]:
     path = _local_path(spec)
     if path is None or not spec.has_file or spec.base:
         return
-    from roost.worker.model_files.store.validation import why_file_unsupported  # noqa: PLC0415 - needs the worker's extra
-
     with suppress(BadGguf, OSError):
         header = read_shape(path)
         if spec.context_tokens == DEFAULT_CONTEXT_TOKENS:  # a worker caps the default

@@ -1,7 +1,5 @@
 """Exit codes of the `roost` command, and the mapping from errors to them."""
 
-from __future__ import annotations
-
 import enum
 
 import grpc

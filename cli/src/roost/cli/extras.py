@@ -1,13 +1,12 @@
 """Detect missing optional dependencies and give the command that installs them, instead of failing with a traceback."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
 from roost.service.process.deployment import is_in_image
+lazy from roost.cli.installation import this_installation  # would slow down every start
 
 _CONTAINERS: Final = {"worker-1": {"worker", "llamacpp"}, "coordinator": {"coordinator"}}  # and their extras
 
@@ -35,8 +34,6 @@ def missing_extra(package: str) -> str | None:
 
 def missing_extras_message(extras: set[str]) -> str:
     """Return the error for missing extras. Its last line is the command that adds them to this installation."""
-    from roost.cli.installation import this_installation  # noqa: PLC0415 - would slow down every start
-
     for service, has in _CONTAINERS.items():
         if extras <= has and is_in_image():
             return f"roost: this command needs another container. Under Compose, run:\n  docker compose exec {service} roost ..."
@@ -46,6 +43,4 @@ def missing_extras_message(extras: set[str]) -> str:
 
 def with_package_installed(package: str, command: str) -> str:
     """Return the shell `command`, prefixed with an install command for the Python `package` if that package is missing."""
-    from roost.cli.installation import this_installation  # noqa: PLC0415 - would slow down every start
-
     return command if importlib.util.find_spec(package) else f"{this_installation().command_for_package(package)} && {command}"

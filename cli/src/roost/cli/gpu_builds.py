@@ -1,13 +1,13 @@
 """Choose the build of llama.cpp (xllamacpp) for this machine's GPUs and their driver. The tables follow its README."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
+
+lazy import pynvml  # comes with the worker's extra
 
 from roost.cluster.errors import InvalidField
 
@@ -83,8 +83,6 @@ def describe_nvidia(driver: int, capabilities: list[Capability]) -> str:
 
 def nvidia_driver() -> tuple[int, list[Capability]] | None:
     """Return the driver's CUDA version, such as 12080, and the compute capability of each of its GPUs."""
-    import pynvml  # noqa: PLC0415 - comes with the worker's extra
-
     with suppress(pynvml.NVMLError):
         pynvml.nvmlInit()
         if handles := [pynvml.nvmlDeviceGetHandleByIndex(index) for index in range(pynvml.nvmlDeviceGetCount())]:

@@ -3,8 +3,6 @@
 A command always names the source that Roost came from. Roost is not on PyPI, where its name could belong to anyone.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """Let a command take a model's name in any case."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from roost.client.client import RoostClient

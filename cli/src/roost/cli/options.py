@@ -1,7 +1,5 @@
 """Command-line options shared by several subcommands."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Annotated

@@ -3,8 +3,6 @@
 Helm can put neither a role nor a pod's name and address into a certificate. Each role gets a folder with the file names of cert-manager.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime as dt
 import sys

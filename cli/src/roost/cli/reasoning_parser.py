@@ -1,7 +1,5 @@
 """Give a new vLLM or SGLang entry its model's reasoning parser. A worker never adds one, since that would change `content`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress
@@ -16,6 +14,9 @@ from roost.cluster.models.sources import is_hub_repository
 from roost.worker.engines.command.families.hub_model import HubModel
 from roost.worker.engines.command.families.parsers import reasoning_args
 from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
+lazy from roost.worker.model_files.download.hub_access import Uninspected  # these need the worker's extra
+lazy from roost.worker.model_files.download.hub_models import read_local, read_remote
+lazy from roost.worker.model_files.download.inspection import read_from_web
 
 TIMEOUT_S: Final = 10.0
 
@@ -46,10 +47,6 @@ def _names_no_folder(source: str) -> bool:
 
 
 async def _read(preset: str, source: str) -> HubModel | None:
-    from roost.worker.model_files.download.hub_access import Uninspected  # noqa: PLC0415 - these need the worker's extra
-    from roost.worker.model_files.download.hub_models import read_local, read_remote  # noqa: PLC0415
-    from roost.worker.model_files.download.inspection import read_from_web  # noqa: PLC0415
-
     with suppress(RoostError, Uninspected, TimeoutError):  # saving the entry reports a bad source
         spec = ModelSpec("model", COMMAND, source, preset=preset)
         folder = Path(os.path.expanduser(source.removeprefix("path:")))  # noqa: PTH111, ASYNC240  # Path's raises for an unknown user

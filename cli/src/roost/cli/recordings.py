@@ -1,7 +1,5 @@
 """Read recordings (files of a scheduler's inputs and decisions) to verify them, compare routing policies, or explain a request."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The text of `roost --help`: the commands that most people need, and then the others by task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

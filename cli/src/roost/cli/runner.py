@@ -1,7 +1,5 @@
 """Run a subcommand's coroutine, and convert errors to a one-line message and an exit code."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

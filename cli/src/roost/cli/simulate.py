@@ -1,7 +1,5 @@
 """`roost simulate`: run one simulation and print a summary table."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 An option of type `int` is a count. One whose metavar is S or SECONDS is a duration in seconds, and `--days` is one in days.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,10 +1,9 @@
 """Output of `roost --version`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.util import find_spec
+lazy from importlib.metadata import version  # slow fallback for a package installed as an archive
 
 
 def version_line() -> str:
@@ -22,6 +21,4 @@ def _version() -> str:
             names = [each.name for each in found if each.name.startswith(begin) and each.name.endswith(end)]
         if names:
             return names[0][len(begin) : -len(end)]
-    from importlib.metadata import version  # noqa: PLC0415  # slow fallback for a package installed as an archive
-
     return version("roost-serving")

@@ -1,7 +1,5 @@
 """Model aliases in a catalogue, across the catalogues of a cluster, and in requests."""
 
-from __future__ import annotations
-
 import json
 import random
 

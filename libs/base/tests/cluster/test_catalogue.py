@@ -1,7 +1,5 @@
 """Parsing models.toml. Every error is reported with its line."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

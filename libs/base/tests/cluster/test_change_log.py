@@ -1,7 +1,5 @@
 """The log of which names changed since a given version."""
 
-from __future__ import annotations
-
 from roost.cluster.tracking.change_log import MAX_NAMES, ChangeLog
 
 

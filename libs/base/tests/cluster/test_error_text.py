@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from roost.cluster.errors import message_of
 
 

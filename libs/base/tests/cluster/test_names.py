@@ -1,7 +1,5 @@
 """Sanitizing names and untrusted text for display."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.cluster.errors import InvalidField

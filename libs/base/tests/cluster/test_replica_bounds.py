@@ -1,7 +1,5 @@
 """Replica bounds and their schedules in a catalogue."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Durations, counts and setting names mean the same wherever they are typed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The cluster view: report ordering, worker liveness and known models."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

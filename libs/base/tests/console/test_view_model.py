@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 from gpu_reports import GB, gpu_worker
 from tier_reports import tiered_worker

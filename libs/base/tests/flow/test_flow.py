@@ -1,7 +1,5 @@
 """The client's state machine for one generation: scheduling calls, excluded workers and giving up. Time and randomness are arguments."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """The workers that clients call directly while no scheduler is reachable."""
 
-from __future__ import annotations
-
 from roost.cluster.worker_state import CacheResult
 from roost.flow.known_workers import STALE_AFTER, KnownWorkers
 from roost.placement.decision import Action, Decision

@@ -1,7 +1,5 @@
 """Scheduler selection in the client: coordinators first, sidecars during an outage, and failback once coordinators are stable."""
 
-from __future__ import annotations
-
 import itertools
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The tokens of a generation that a client has received."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

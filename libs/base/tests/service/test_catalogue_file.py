@@ -1,7 +1,5 @@
 """Catalogue files as editors write them, and as operators change them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Unknown Roost environment variables are reported. Those meant for other processes are not."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.service.environment import find_misspelt

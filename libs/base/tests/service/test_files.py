@@ -1,7 +1,5 @@
 """File modes do not depend on the umask of the process."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

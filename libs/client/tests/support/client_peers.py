@@ -1,7 +1,5 @@
 """Stand-ins for a coordinator and workers: real grpc.aio servers on port 0 whose behaviour the test scripts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A TCP proxy that acts as a firewall: it drops idle connections without notifying either end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress

@@ -1,7 +1,5 @@
 """A stand-in for a gossip sidecar: a real grpc.aio server on port 0."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The desired worker count that is exported to an autoscaler."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import placement_cases

@@ -1,7 +1,5 @@
 """The scheduler core with time as an argument: events and requests in, effects out."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Choosing the workers for an operator's load command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from types import MappingProxyType
 

@@ -1,7 +1,5 @@
 """A worker that has lost its GPU gets a model's requests only while no other worker has a GPU for it."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

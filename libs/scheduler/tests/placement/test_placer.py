@@ -1,7 +1,5 @@
 """From request to decision: reservations, rejections, counters and reasons."""
 
-from __future__ import annotations
-
 import pytest
 from placement_cases import GB, MODELS, Case, idle_workers, timings, worker
 

@@ -1,7 +1,5 @@
 """A preview returns the real decision and has no side effects."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

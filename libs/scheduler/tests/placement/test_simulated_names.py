@@ -1,7 +1,5 @@
 """A built-in simulated model never answers for a name that is real anywhere in the cluster."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

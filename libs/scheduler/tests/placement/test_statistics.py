@@ -1,7 +1,5 @@
 """Decisions that a worker rejected are removed from the statistics."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The scheduler API, without a transport."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The recorder writes every event to files that each replay alone. A write failure stops only the recorder."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """The scheduler driver: every caller gets one response, cancelled requests are dropped, and observers see every event."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

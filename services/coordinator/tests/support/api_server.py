@@ -1,7 +1,5 @@
 """A stand-in for the Lease API of Kubernetes: a write succeeds only against the version that was read."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

@@ -3,8 +3,6 @@
 Waits use the coordinator's own streams instead of sleeping, and every wait has a deadline.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import AsyncIterator, Callable, Iterable

@@ -1,7 +1,5 @@
 """A gateway with authentication: OpenAI's client sends the token as its API key."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from pathlib import Path

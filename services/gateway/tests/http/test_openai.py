@@ -1,7 +1,5 @@
 """The gateway's OpenAI API, with the official client and with misbehaving clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Every response carries the request id, and the log has a line with that id."""
 
-from __future__ import annotations
-
 import openai
 import pytest
 from client_peers import StandInCluster

@@ -1,7 +1,5 @@
 """The endpoint picker, called as Envoy calls it. test_envoy_endpoint_picker.py uses the real Envoy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """`roost.v1.Inference`: one call for a client that knows nothing of workers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

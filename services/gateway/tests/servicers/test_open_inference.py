@@ -1,7 +1,5 @@
 """The Open Inference Protocol at the wire level. test_clients.py uses Triton's own client."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The Responses API, as OpenAI's official client uses it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Building the scheduler's view from membership and gossiped records. Time is an argument and the cluster is a dictionary."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field

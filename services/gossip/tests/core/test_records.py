@@ -1,7 +1,5 @@
 """Encoding a worker's state as gossip records and back, and which changes are published."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The 4 entry points for external bytes: datagrams and streams, each with and without encryption."""
 
-from __future__ import annotations
-
 from roost.gossip.protocol.messages import Packet, StreamMessage
 from roost.gossip.wire.codec import BytesCodec
 from roost.gossip.wire.keyring import Keyring

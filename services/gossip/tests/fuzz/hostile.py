@@ -5,8 +5,6 @@ result ("accepted" or a reason), a name and the bytes. Bytes are hexadecimal pie
 processes the entries in order, so a replay must follow its original.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ whatever the unencrypted ones accept. An entry point may raise only Rejected, wi
 within its bounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

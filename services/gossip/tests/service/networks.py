@@ -3,8 +3,6 @@
 Needs root, `ip` and `iptables`. The host is also on the switch, so that a test can reach every member.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

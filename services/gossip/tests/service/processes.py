@@ -1,7 +1,5 @@
 """Sidecars and workers as processes, for the tests of this folder: on loopback, or each in a network namespace of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -3,8 +3,6 @@
 Waits use the sidecars' own streams instead of sleeping, and every wait has a deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

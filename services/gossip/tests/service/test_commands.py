@@ -1,7 +1,5 @@
 """Operator commands in a gossip cluster: through any sidecar, on any worker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The driver: sockets and timers around a node, and what ends it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """The names and labels of the sidecar's metrics, as Prometheus sees them."""
 
-from __future__ import annotations
-
 import re
 
 from prometheus_client import CollectorRegistry, generate_latest

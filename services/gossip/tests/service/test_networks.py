@@ -1,7 +1,5 @@
 """Sidecars on lossy, one-way and partitioned networks, without operator action."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 test_simulation.py checks how long detection takes, in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

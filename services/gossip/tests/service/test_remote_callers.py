@@ -1,7 +1,5 @@
 """An unauthenticated plaintext caller on another machine may schedule and read state, but not report or operate."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

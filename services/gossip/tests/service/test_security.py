@@ -1,7 +1,5 @@
 """Wrong keys, foreign clusters and hostile bytes against real sidecars are dropped and counted, with no other effect."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

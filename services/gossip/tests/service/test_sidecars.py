@@ -1,7 +1,5 @@
 """Several sidecars on loopback: every sidecar schedules by each worker's reports."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """`python -m services.gossip.tests.simulation --seed 7 --ticks 60`: replay one run, or search for a failing one with --count."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -7,8 +7,6 @@ Each trial runs both clusters in this process, crashes one member of each at the
 declares it dead. Prints one line of JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,9 +1,5 @@
 """Invariants that hold under any network behaviour. Each checker inspects a host after every event and raises Violation."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.membership.members import Member
 from roost.gossip.protocol.membership.probing import MAX_EXTRA_PROBES
@@ -13,7 +9,6 @@ from roost.gossip.protocol.state.cold_state import ColdState
 
 from .cluster import Cluster, Host
 
-D = TypeVar("D")
 Observer = tuple[str, int]  # a host's name and its boot count
 
 
@@ -24,7 +19,7 @@ class Violation(AssertionError):
 class EachMember:
     """Base of the checkers that follow each member in each observer's table."""
 
-    def observe(self, cluster: Cluster[D], host: Host[D]) -> None:
+    def observe[D](self, cluster: Cluster[D], host: Host[D]) -> None:
         if host.node is not None:
             for member in host.node.members:
                 self.check((host.name, host.boots), member, cluster.now)
@@ -90,7 +85,7 @@ class SelfLiveness:
     def __init__(self) -> None:
         self._reached: dict[str, tuple[int, int]] = {}
 
-    def observe(self, cluster: Cluster[D], host: Host[D]) -> None:
+    def observe[D](self, cluster: Cluster[D], host: Host[D]) -> None:
         node = host.node
         if node is None:
             return
@@ -108,11 +103,11 @@ class SelfLiveness:
 class Bounded:
     """Nothing outgrows its limit, and a suspicion runs for exactly the suspects."""
 
-    def observe(self, cluster: Cluster[D], host: Host[D]) -> None:
+    def observe[D](self, cluster: Cluster[D], host: Host[D]) -> None:
         if host.node is not None:
             self.check(host.node, cluster.now)
 
-    def check(self, node: Node[D], now: float) -> None:
+    def check[D](self, node: Node[D], now: float) -> None:
         bounds, members = node.config.bounds, node.members
         accusers = node.config.swim.suspicion_alpha - 1  # the first, and those who confirm
         sizes = {
@@ -138,7 +133,7 @@ class Bounded:
 class TimersMoveOn:
     """After a node has been served, nothing is left that is due."""
 
-    def observe(self, cluster: Cluster[D], host: Host[D]) -> None:
+    def observe[D](self, cluster: Cluster[D], host: Host[D]) -> None:
         if host.node is None or cluster.now < host.paused_until:
             return
         due = host.node.next_timer()
@@ -153,7 +148,7 @@ class StateIsTheOwners:
         self._written: set[HotRecord] = set()
         self._member_ids: dict[int, ColdState] = {}
 
-    def observe(self, cluster: Cluster[D], host: Host[D]) -> None:
+    def observe[D](self, cluster: Cluster[D], host: Host[D]) -> None:
         node = host.node
         if node is None:
             return

@@ -1,14 +1,12 @@
 """Hosts with separate clocks, and the event heap that drives their nodes through virtual time."""
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from roost.gossip.protocol.config import Address, Config, StateParameters, SwimParameters
 from roost.gossip.protocol.events import ClusterJoined, Event, LeaveCompleted, MemberChanged
@@ -16,8 +14,6 @@ from roost.gossip.protocol.node import Node
 from roost.gossip.protocol.wire import Codec
 
 from .network import Network
-
-D = TypeVar("D")
 
 
 @dataclass(slots=True)
@@ -39,7 +35,7 @@ class Host[D]:
         return now + self.clock_offset_s
 
 
-class Watcher(Protocol[D]):
+class Watcher[D](Protocol):
     """Inspects a host after every event."""
 
     def observe(self, cluster: Cluster[D], host: Host[D]) -> None: ...

@@ -3,8 +3,6 @@
 Each measurement prints one line of JSON. Node clocks differ slightly, and datagrams take 0.2-2 ms by default.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -1,7 +1,5 @@
 """A simulated network. The fate of a datagram or stream depends on the active faults and one seeded random generator."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ All nodes share one process and event loop, each with its own driver, UDP and TC
 There is no gRPC. If the CPU is too slow for the node count, ages reflect that and not the protocol: see `loop_late_p99_s`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """One run: faults for a number of ticks, then calm, then all nodes must converge. A run is a pure function of (seed, ticks)."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """How much of the memory budget a model uses."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from contextlib import aclosing

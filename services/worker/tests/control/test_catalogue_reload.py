@@ -1,7 +1,5 @@
 """A catalogue that is changed while the worker runs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Executing and cancelling commands on a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

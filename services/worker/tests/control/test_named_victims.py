@@ -1,7 +1,5 @@
 """Eviction victims named by the scheduler. Two models fit in memory, and `a` is the least recently used."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """A pin lasts until an operator ends it, through restarts, crashes and changed settings."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

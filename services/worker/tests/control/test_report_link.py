@@ -1,7 +1,5 @@
 """The worker's stream, against a real peer on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The contents of a worker's report."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """A remote model's context length goes from its server's model list to the scheduler's, and limits nothing."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The worker's stream to its gossip sidecar, alone and beside a coordinator's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Leader terms: a worker accepts commands only from the current leader among the coordinators."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.cluster.errors import StaleCoordinator

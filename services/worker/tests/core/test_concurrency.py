@@ -1,7 +1,5 @@
 """A worker without `--slots` runs as many requests as its loaded models batch."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 

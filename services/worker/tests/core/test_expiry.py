@@ -1,7 +1,5 @@
 """A caller can free a model that it is done with, but not one that others use."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Idle models are unloaded after the idle timeout of their catalogue entry."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from steered_engine import catalogue_of

@@ -1,7 +1,5 @@
 """KV caches that a worker retains after migrating a generation."""
 
-from __future__ import annotations
-
 from roost.cluster.limits import MAX_STATE_BYTES
 from roost.worker.core.kv_store import KV_TTL_S, KvStore
 

@@ -1,7 +1,5 @@
 """Progress updates for a request that has no token yet."""
 
-from __future__ import annotations
-
 from steered_engine import catalogue_of
 
 from roost.worker.core.jobs import Job

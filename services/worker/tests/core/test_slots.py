@@ -1,7 +1,5 @@
 """Slots and their request queue, as a pure core."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Measured load and service times."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.cluster.worker_state import ENOUGH_SAMPLES

@@ -1,7 +1,5 @@
 """The worker's core, tested with scripted histories of events and expected effects."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """For any order of events: each job ends once, slots are counted right, and every change causes a report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Engine fixtures, each with a small, fast model, so that one suite runs on all engines."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

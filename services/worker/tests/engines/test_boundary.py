@@ -1,7 +1,5 @@
 """An exception from an engine's library fails one model or one call, and the worker survives."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

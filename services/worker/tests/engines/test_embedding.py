@@ -1,7 +1,5 @@
 """Embeddings on both engines that support them, and malformed server responses."""
 
-from __future__ import annotations
-
 import base64
 import json
 import struct

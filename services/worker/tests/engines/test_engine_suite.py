@@ -1,7 +1,5 @@
 """What every engine must do: one suite for the simulated, the llama-server and the openai engine (the last against a real server)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 

@@ -1,7 +1,5 @@
 """Required behaviour of every engine that can export a generation's KV cache. See also `test_resume.py`."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import replace
 

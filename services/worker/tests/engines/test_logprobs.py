@@ -1,7 +1,5 @@
 """Logprobs, in each format that engines return."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

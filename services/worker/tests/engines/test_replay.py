@@ -1,7 +1,5 @@
 """Replay planning for a resumed generation, tested without a model."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """Required behaviour of every engine when resuming a generation. See also `test_engine_suite.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Simulated models: published speeds, and synthetic text that is labelled as such."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Cutting text at stop strings, for any tokenization."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

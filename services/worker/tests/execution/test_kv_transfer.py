@@ -1,7 +1,5 @@
 """KV cache transfer between complete workers on loopback, with a coordinator that knows their addresses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Generation requests are validated field by field."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Chunked encoding of a KV cache."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

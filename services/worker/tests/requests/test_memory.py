@@ -1,7 +1,5 @@
 """The byte limit on requests held in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from pathlib import Path

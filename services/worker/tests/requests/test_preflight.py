@@ -1,7 +1,5 @@
 """Requests that cannot succeed are rejected before any load, eviction or queueing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Stream delivery: regular heartbeats, at most one run per generation, and no slot for a stalled reader."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

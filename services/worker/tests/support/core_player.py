@@ -12,8 +12,6 @@ TIME report | outcomes                                         the current repor
 ```
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 It implements `roost.worker.engines.interface` faithfully: cancel and close free resources, and closed models fail generations.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator

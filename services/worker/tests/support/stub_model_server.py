@@ -1,7 +1,5 @@
 """A stub of a model server that sends whatever bytes a test gives it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable

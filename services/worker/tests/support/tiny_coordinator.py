@@ -1,7 +1,5 @@
 """A stand-in coordinator that records a worker's messages and sends the test's commands."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

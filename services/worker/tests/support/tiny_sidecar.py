@@ -1,7 +1,5 @@
 """A stand-in sidecar that accepts a worker's stream and records its messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Test helpers: a worker runtime without networking, and complete workers on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager

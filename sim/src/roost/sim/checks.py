@@ -1,7 +1,5 @@
 """Validate the simulator's arguments. Each error names the parameter and the value given."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial

@@ -3,14 +3,10 @@
 Time never goes backwards. Events due at the same time run in the order they were scheduled, and request arrivals run last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import TypeVar
 
-T = TypeVar("T")
-EventCallback = Callable[[T], None]
+type EventCallback[T] = Callable[[T], None]
 
 SOON_S = 0.01  # most events are messages due within this time; a separate heap keeps them from sifting past all long-running requests
 _LAST = 1 << 60  # larger than any sequence number, so that arrivals run after other events with the same time
@@ -30,14 +26,14 @@ class EventQueue:
         self._later: list[_ScheduledEvent] = []
         self._sequence = 0
 
-    def at(self, when: float, callback: EventCallback[T], argument: T) -> None:
+    def at[T](self, when: float, callback: EventCallback[T], argument: T) -> None:
         """Schedule `callback(argument)` at `when`, or now if that time has passed."""
         self._sequence += 1
         now = self.now
         # `max` would double this method's time
         heappush(self._soon if when < now + SOON_S else self._later, (when if when > now else now, self._sequence, callback, argument))  # noqa: FURB136
 
-    def arrival(self, when: float, callback: EventCallback[T], argument: T) -> None:
+    def arrival[T](self, when: float, callback: EventCallback[T], argument: T) -> None:
         """Schedule a request arrival, which runs after all other events due at the same time."""
         self._sequence += 1
         heappush(self._soon, (max(self.now, when), _LAST + self._sequence, callback, argument))

@@ -1,7 +1,5 @@
 """Faults to inject into a simulation."""
 
-from __future__ import annotations
-
 import enum
 import math
 from dataclasses import dataclass

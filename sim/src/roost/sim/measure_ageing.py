@@ -4,8 +4,6 @@ The arguments are cluster sizes. Each simulated node publishes an update once a 
 quantiles of both delays, for the tables in `roost.sim.planes.staleness`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

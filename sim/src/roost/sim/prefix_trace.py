@@ -1,7 +1,5 @@
 """A trace whose prompts have block ids, and the settings of its replay."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

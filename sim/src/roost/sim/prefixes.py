@@ -1,7 +1,5 @@
 """Describe a simulated prompt by the ids of its blocks. An id stands for its block and for all that comes before it."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from itertools import pairwise

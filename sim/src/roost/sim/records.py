@@ -3,8 +3,6 @@
 Simulated runs and runs on real processes use the same records, so that one summary serves both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType

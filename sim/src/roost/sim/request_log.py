@@ -3,8 +3,6 @@
 A row is completed once, when its request ends.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The results of a finished simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Derive an independent random generator for each purpose from one seed, so that changing one use does not affect the others."""
 
-from __future__ import annotations
-
 import random
 
 

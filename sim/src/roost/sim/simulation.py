@@ -1,7 +1,5 @@
 """The simulator's entry point: describe a cluster and its workload, run it, and read the results."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

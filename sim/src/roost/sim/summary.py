@@ -1,7 +1,5 @@
 """Summary statistics of a simulation run: model cache hit rate, quantiles, load balance and throughput. No IO."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

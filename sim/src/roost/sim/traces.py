@@ -3,8 +3,6 @@
 A trace is a list of `TraceRow` in order of arrival, the first at 0 s or later. Fields that a format lacks are 0 or "".
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence

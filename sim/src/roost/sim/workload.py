@@ -1,7 +1,5 @@
 """Generate a simulation's requests. Arrivals, models, token counts and service times each use their own random generator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """Parse a file in OpenAI's batch format into the requests to send. No IO."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Sequence

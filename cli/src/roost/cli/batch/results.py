@@ -1,7 +1,5 @@
 """The output file of a batch. It is also its only record of progress: an item is done once its row is there."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Send a batch's requests to a gateway as background work, a few models at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

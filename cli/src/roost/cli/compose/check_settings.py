@@ -3,8 +3,6 @@
 Compose passes on only the variables that its files name, so no service sees the others. Values may be secret, so only sizes are printed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """The variables that the Compose files set themselves, so that `.env` cannot, each with what to do instead."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final

@@ -4,8 +4,6 @@ None of the three checks the Host header, so a page could read them by DNS rebin
 With keys required, the gateway's metrics token is the password of all but the cluster's own containers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hmac

@@ -1,7 +1,5 @@
 """Print the part of Compose's ready message that depends on the running cluster. `deploy/docker/ready.sh` ignores a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Mapping, Sequence

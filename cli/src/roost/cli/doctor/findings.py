@@ -1,7 +1,5 @@
 """Derive problems and suggested fixes from cluster state. No IO."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Evaluate the measurements of `roost doctor --gpu`. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """List this machine's GPUs for `roost doctor`, using the worker's GPU discovery. Needs the `worker` pip extra."""
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import AsyncIterator

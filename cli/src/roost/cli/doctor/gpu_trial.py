@@ -3,8 +3,6 @@
 A vLLM model is then loaded once more, from a spare process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

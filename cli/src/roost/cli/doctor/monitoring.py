@@ -1,7 +1,5 @@
 """Check that Prometheus and Grafana have the cluster's metrics."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from http.client import HTTPException

@@ -1,7 +1,5 @@
 """Collect the data for `roost doctor` from schedulers, workers, sidecars and local files."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

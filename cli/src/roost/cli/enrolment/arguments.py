@@ -1,21 +1,14 @@
 """Read the arguments that the commands for several machines share."""
 
-# ruff: noqa: PLC0415 - the services' extras may be missing
-
-from __future__ import annotations
-
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.quantities import parse_duration
-
-if TYPE_CHECKING:
-    from roost.cli.enrolment.state import StateFolder
-
+lazy from roost.cli.enrolment.state import StateFolder
 
 CLUSTER_DIR: Final = Path("~/.local/state/roost/cluster")
 MAX_DURATION_S: Final = 825 * 86400  # the longest certificate lifetime that common TLS libraries accept
@@ -29,8 +22,6 @@ def absolute_folder(folder: Path) -> Path:
 
 
 def state_folder(folder: Path) -> StateFolder:
-    from roost.cli.enrolment.state import StateFolder
-
     return StateFolder(absolute_folder(folder))
 
 

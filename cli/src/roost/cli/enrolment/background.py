@@ -1,7 +1,5 @@
 """Background work that `roost init` and `roost join` share: renewing certificates, and waiting until the services are ready."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

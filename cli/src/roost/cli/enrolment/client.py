@@ -1,7 +1,5 @@
 """Call the enrolment server (the HTTPS port of `roost init`) to join a cluster or renew a certificate. All calls block."""
 
-from __future__ import annotations
-
 import errno
 import http.client
 import ssl
@@ -9,7 +7,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -28,7 +26,6 @@ from roost.service.process.addresses import join
 
 TIMEOUT_S: Final = 15.0  # for connecting, and for each read
 _CLOCK_ERRORS: Final = (9, 10)  # OpenSSL's codes for a certificate that is not yet valid, or has expired
-Response = TypeVar("Response", bound=JsonRecord)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +104,9 @@ class EnrolmentClient:
         """Return the digest of the cluster's list of revoked certificates."""
         return self._post(messages.REVOCATIONS_PATH, JsonRecord, messages.RevocationsResponse, authority).digest
 
-    def _post(self, path: str, request: Callable[[], JsonRecord], kind: type[Response], authority: x509.Certificate | None) -> Response:
+    def _post[Response: JsonRecord](
+        self, path: str, request: Callable[[], JsonRecord], kind: type[Response], authority: x509.Certificate | None
+    ) -> Response:
         try:
             status, body = self._exchange(path, request, authority)
             if status == HTTPStatus.OK:

@@ -2,9 +2,6 @@
 
 The modules that do the work need the services' dependencies, so each subcommand imports them after checking the installed extras.
 """
-# ruff: noqa: PLC0415
-
-from __future__ import annotations
 
 import asyncio
 import getpass
@@ -15,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, NoReturn
+from typing import Annotated, Final, NoReturn
 
 import typer
 
@@ -38,9 +35,11 @@ from roost.cli.options import examples
 from roost.cli.runner import print_stderr, require_extras, run, show_error
 from roost.cluster.errors import InvalidField
 from roost.service.process.startup import python_module
-
-if TYPE_CHECKING:
-    from roost.cli.enrolment.state import JoinedMachineConfig, StateFolder, WorkerFlags
+lazy from roost.cli.enrolment import first_machine, joined_machine
+lazy from roost.cli.enrolment.client import EnrolmentClient
+lazy from roost.cli.enrolment.joined_machine import NODE_FILE, enrol, host_and_port, renew
+lazy from roost.cli.enrolment.services import checked_worker_flags
+lazy from roost.cli.enrolment.state import JoinedMachineConfig, StateFolder, WorkerFlags
 
 JOIN_PORT: Final = 9443
 TOKEN_VARIABLE: Final = "ROOST_JOIN_TOKEN"  # noqa: S105 - a variable's name
@@ -161,7 +160,6 @@ def init(
         _hide_database(database)
     wanted = {"roost.worker": bool(worker or words), "roost.gossip": bool(sidecars)}
     require_extras("roost.coordinator", "roost.gateway", *filter(wanted.get, wanted))
-    from roost.cli.enrolment import first_machine
 
     async def main() -> ExitCode:
         given = {
@@ -252,9 +250,6 @@ def join(
         _print_unit("join", folder)
         return
     require_extras("roost.worker")
-    from roost.cli.enrolment import joined_machine
-    from roost.cli.enrolment.state import JoinedMachineConfig
-
     words = words or []
     credentials = list(takewhile(lambda word: word == "-" or not word.startswith("-"), words[:2]))
     token_variable = os.environ.pop(TOKEN_VARIABLE, "")  # the worker and its model servers must not inherit the token
@@ -288,8 +283,6 @@ def join(
 
 
 def _worker_flags(words: Sequence[str]) -> WorkerFlags | None:
-    from roost.cli.enrolment.services import checked_worker_flags
-
     return checked_worker_flags(words) if words else None
 
 
@@ -302,10 +295,6 @@ def _enrol(
     flags: WorkerFlags | None,
 ) -> JoinedMachineConfig:
     """Join this machine to a cluster with the address and token in `credentials`. Options that are None keep their saved values."""
-    from roost.cli.enrolment.client import EnrolmentClient
-    from roost.cli.enrolment.joined_machine import enrol, host_and_port, renew
-    from roost.cli.enrolment.state import WorkerFlags
-
     address, text = credentials
     if not text and saved is None:
         raise InvalidField("token", f"is missing; give it after ADDRESS, in {TOKEN_VARIABLE}, or as - to read it from stdin")
@@ -334,8 +323,6 @@ def _with_new_flags(
     state: StateFolder, saved: JoinedMachineConfig | None, node_id: str | None, advertise: Sequence[str] | None, flags: WorkerFlags | None
 ) -> JoinedMachineConfig:
     """Return the settings saved by an earlier `roost join`, updated with any new worker flags."""
-    from roost.cli.enrolment.joined_machine import NODE_FILE
-
     if saved is None:
         raise InvalidField("address", f"this machine has not joined a cluster from {state.path}; run the line that `roost init` printed")
     if (node_id or saved.name) != saved.name or tuple(advertise or saved.advertise) != saved.advertise:

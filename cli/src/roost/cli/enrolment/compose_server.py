@@ -4,8 +4,6 @@ It signs with the CA that deploy/docker/certificates.sh keeps in ROOST_CLUSTER_D
 the list of revoked certificates to the other containers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The reasons why a machine cannot join a cluster or renew its certificate. Each `reason` appears in the CLI and the audit log."""
 
-from __future__ import annotations
-
 from roost.cluster.errors import RoostError
 
 

@@ -1,7 +1,5 @@
 """Run `roost init`: set up the cluster's CA and credentials once, then run the coordinator, the gateway and the enrolment server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Validate the host names and addresses that go into certificates, and choose the address that a machine's services bind."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

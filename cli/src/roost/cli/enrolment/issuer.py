@@ -1,7 +1,5 @@
 """Approve or reject machines' requests to join the cluster or renew a certificate, sign the certificates, and write the audit log."""
 
-from __future__ import annotations
-
 import datetime as dt
 import heapq
 import time

@@ -1,7 +1,5 @@
 """The join token, `roost-join-ID.SECRET.PIN`, with which a machine and a cluster authenticate each other, as in kubeadm."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Run `roost join`: get certificates from the machine that runs `roost init`, then run a worker and keep the certificates renewed."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

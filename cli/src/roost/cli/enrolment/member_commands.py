@@ -1,13 +1,9 @@
 """`roost join-token` and `roost nodes`: decide which machines may join a cluster, and stay in it."""
 
-# ruff: noqa: PLC0415 - the services' extras may be missing
-
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -19,9 +15,9 @@ from roost.cli.output.table import TextTable
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.runner import Json, print_json, print_secret, require_extras, run
 from roost.cluster.errors import InvalidField
-
-if TYPE_CHECKING:
-    from roost.cli.enrolment.state import StateFolder
+lazy from roost.cli.enrolment.first_machine import create_join_line, saved_config
+lazy from roost.cli.enrolment.removal import remove_machine
+lazy from roost.cli.enrolment.state import StateFolder
 
 
 def register(app: typer.Typer) -> None:
@@ -45,8 +41,6 @@ def create_token(
 
     async def main() -> None:
         state = _cluster_folder(folder)
-        from roost.cli.enrolment.first_machine import create_join_line
-
         print_secret(create_join_line(state, duration_s(ttl, "ttl", 1)))
 
     run(main)
@@ -102,8 +96,6 @@ def remove_node(
 
     async def main() -> None:
         state = _cluster_folder(folder)
-        from roost.cli.enrolment.removal import remove_machine
-
         token_ids = remove_machine(state, name)
         print(f"Removed {name}, and revoked its certificates.")
         for token_id in token_ids:
@@ -115,8 +107,6 @@ def remove_node(
 def _cluster_folder(folder: Path) -> StateFolder:
     """Open the state folder of `roost init`. Raises InvalidField if the folder holds no cluster."""
     require_extras("roost.coordinator")
-    from roost.cli.enrolment.first_machine import saved_config
-
     state = state_folder(folder)
     saved_config(state)
     return state

@@ -7,8 +7,6 @@
    A renewal also hands back the latest entries with the CA's signature, because a first machine that was restored lacks them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping, Sequence

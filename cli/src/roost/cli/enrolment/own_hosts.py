@@ -1,7 +1,5 @@
 """Decide the first machine's names and addresses at each start, and say what to do when it has lost one."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A cluster's join tokens and joined machines, and the rules for who may get which certificate. Does no IO; times are Unix seconds."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Collection
 from typing import Final

@@ -1,7 +1,5 @@
 """Remove joined machines, and keep them removed when the first machine's state folder is restored from a backup."""
 
-from __future__ import annotations
-
 import base64
 import secrets
 import time

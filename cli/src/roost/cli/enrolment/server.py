@@ -3,8 +3,6 @@
 Callers are anonymous until their request is read, so connections, time and bytes are all bounded. A connection carries one request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

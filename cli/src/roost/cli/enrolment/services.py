@@ -1,13 +1,11 @@
 """Describe the service processes that `roost init` and `roost join` run, each with its TLS files. Starts nothing."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from roost.cli.enrolment.hosts import bind_address
 from roost.cli.enrolment.state import AUDIT_FILE, AUTHORITY_FILE, GOSSIP_KEYS_FILE, FirstMachineConfig, JoinedMachineConfig, WorkerFlags
@@ -18,10 +16,9 @@ from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
 from roost.service.process.addresses import join
 from roost.service.tls import TlsFiles
-
-if TYPE_CHECKING:
-    from roost.gateway.settings import GatewaySettings
-    from roost.worker.settings import WorkerSettings
+lazy from roost.gateway.settings import GatewaySettings  # needs the gateway extra
+lazy from roost.service.settings import BadSettings, command_line, parse_settings  # needs the worker extra
+lazy from roost.worker.settings import WorkerSettings
 
 NODE_KEY_FILE: Final = "node.key"  # a joined machine's only private key
 WORKER_FOLDER: Final = "worker"  # the worker's --state-dir
@@ -55,9 +52,6 @@ def tls_files(folder: Path, role: str, key_file: str = "") -> TlsFiles:
 
 def checked_worker_flags(words: Sequence[str]) -> WorkerFlags:
     """Validate flags that are passed through to the worker, before they are saved. Raises InvalidField, or exits on an unknown flag."""
-    from roost.service.settings import BadSettings, command_line, parse_settings  # noqa: PLC0415 - needs the worker extra
-    from roost.worker.settings import WorkerSettings  # noqa: PLC0415
-
     given = command_line(WorkerSettings, words, "roost worker")
     for name in set(given) & set(_MANAGED_SETTINGS):
         raise InvalidField(name.replace("_", "-"), "is set by `roost init` and `roost join`; omit it")
@@ -86,8 +80,6 @@ def first_machine_processes(folder: Path, config: FirstMachineConfig, database: 
 
     `database` is by default the one that `folder` remembers.
     """
-    from roost.gateway.settings import GatewaySettings  # noqa: PLC0415 - needs the gateway extra
-
     machine = _Machine(folder, config.name, config.hosts)
     shared = flags_of(host=bind_address(config.hosts), tokens=str(folder / TOKENS), audit_log=str(folder / AUDIT_FILE))
     coordinator = [*shared, *flags_of(port=config.coordinator_port, models=config.models), *machine.tls_flags("coordinator")]
@@ -146,8 +138,6 @@ def joined_machine_processes(folder: Path, config: JoinedMachineConfig) -> list[
 
 
 def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own: Sequence[str]) -> ProcessSpec:
-    from roost.worker.settings import WorkerSettings  # noqa: PLC0415 - needs the worker extra
-
     arguments = [
         *flags_of(node_id=machine.name, host=bind_address(machine.hosts)),
         *flags_of(coordinator_host=coordinator_host, coordinator_port=coordinator_port, state_dir=str(machine.folder / WORKER_FOLDER)),
@@ -160,8 +150,6 @@ def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own
 
 def _drain_s(kind: type[GatewaySettings | WorkerSettings], arguments: Sequence[str], service: str) -> float:
     """Return how long a service will wait for its requests, by its arguments and the environment."""
-    from roost.service.settings import BadSettings, command_line, parse_settings  # noqa: PLC0415 - needs the service's extra
-
     try:
         settings = parse_settings(kind, command_line(kind, arguments, f"roost {service}"))
     except BadSettings:  # the service will say so, and not start

@@ -1,7 +1,5 @@
 """The private state folders of `roost init` and `roost join`: saved settings, the list of tokens and machines, and the audit log."""
 
-from __future__ import annotations
-
 import datetime as dt
 import fcntl
 import json
@@ -11,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from cryptography import x509
 from pydantic import BaseModel, ValidationError
@@ -27,7 +25,6 @@ AUTHORITY_FILE: Final = f"{AUTHORITY}.pem"
 GOSSIP_KEYS_FILE: Final = "gossip.keys"
 AUDIT_FILE: Final = "audit.jsonl"
 LOG_FOLDER: Final = "logs"
-Model = TypeVar("Model", bound=BaseModel)
 
 
 class WorkerFlags(JsonRecord):
@@ -100,7 +97,7 @@ class StateFolder:
                 raise InvalidField("dir", f"another roost process is running from {self.path}; stop it, or choose another --dir") from None
             yield
 
-    def read(self, name: str, kind: type[Model]) -> Model | None:
+    def read[Model: BaseModel](self, name: str, kind: type[Model]) -> Model | None:
         """Parse a JSON file of the folder, or return None if the file is missing. Raises InvalidField if the file is damaged."""
         try:
             return kind.model_validate_json((self.path / name).read_bytes())

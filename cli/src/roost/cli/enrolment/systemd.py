@@ -1,7 +1,5 @@
 """Render the systemd units that keep `roost init` and `roost join` running. deploy/systemd has an example of each."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Convert the models in a llama-swap config into Roost model catalogue entries, and list the settings with no equivalent. No IO."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

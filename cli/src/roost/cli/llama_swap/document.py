@@ -1,7 +1,5 @@
 """Parse the YAML of a llama-swap configuration, and read its values by type. No IO."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

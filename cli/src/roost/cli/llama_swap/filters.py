@@ -1,7 +1,5 @@
 """Convert the `filters` of a llama-swap model into request settings and variants. No IO."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Expand llama-swap's macros, and split its commands into arguments. No IO."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

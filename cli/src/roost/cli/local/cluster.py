@@ -1,7 +1,5 @@
 """Start a local cluster, download or build the model for its demo request, and wait until the cluster is ready."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import secrets

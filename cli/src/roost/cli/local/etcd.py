@@ -1,7 +1,5 @@
 """Exec etcd from `python -m roost.cli.local.etcd FOLDER ARGUMENTS`, because the local cluster starts every process as a Python module."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

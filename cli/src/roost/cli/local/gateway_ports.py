@@ -1,7 +1,5 @@
 """Find free TCP ports, so that `roost up` can move the gateway to another port when its default port is in use."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

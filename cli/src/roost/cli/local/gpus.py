@@ -1,7 +1,5 @@
 """Choose the number of local workers for this machine's GPUs, and divide the GPUs among them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Lifecycle of `roost up`: start a local cluster, send one demo request, show the status, stop, and print a summary."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

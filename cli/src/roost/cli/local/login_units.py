@@ -1,7 +1,5 @@
 """Render what starts `roost serve` at login: a systemd user unit, or a launchd agent. No IO."""
 
-from __future__ import annotations
-
 import plistlib
 import re
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 They start in that order, so the API's port opens only when requests can be served. They stop in reverse, so the last records are stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ Runs as a separate process and uses only the standard library. Reads "+GROUP" an
 exit. At EOF, sends the remaining groups SIGTERM, then SIGKILL.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Check the installation and the models' path before `roost serve` or `roost up` starts anything."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -14,6 +12,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.service.catalogue_file import read_catalogue
 from roost.service.model_folder import is_model_path
 from roost.service.process.startup import CannotStart
+lazy from roost.worker.model_files.store.validation import read_validated_header
 
 
 def check_installed(packages: Iterable[str], models: Path | None, *, has_builtin_gguf: bool) -> None:
@@ -36,8 +35,6 @@ def checked_models(path: Path, parameter: str) -> Path:
 
     The error names `parameter`. Needs the worker extra.
     """
-    from roost.worker.model_files.store.validation import read_validated_header  # noqa: PLC0415
-
     if not is_model_path(path):
         if path.suffix != ".toml" and path.is_file() and _is_binary(path):
             problem = "is neither a catalogue nor a GGUF file"

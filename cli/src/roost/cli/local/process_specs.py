@@ -1,7 +1,5 @@
 """Describe a local cluster's processes, ports and arguments, without starting anything."""
 
-from __future__ import annotations
-
 import enum
 import os
 from dataclasses import dataclass, field

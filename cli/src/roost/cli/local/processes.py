@@ -1,7 +1,5 @@
 """Supervise a local cluster's processes. Each has its own process group and log file, and none outlives the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -3,8 +3,6 @@
 A flag overrides the service's environment variable, which overrides the defaults here. The addresses that connect the services are fixed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass

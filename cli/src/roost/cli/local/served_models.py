@@ -1,7 +1,5 @@
 """Turn the arguments of `roost serve`, or else the folders of other programs on this machine, into one catalogue file."""
 
-from __future__ import annotations
-
 import os
 import tomllib
 from collections.abc import Mapping, Sequence

@@ -4,23 +4,19 @@ A location is the path of a SQLite file or a PostgreSQL URL. A URL may hold a pa
 read, passed to the coordinator in its environment, and never printed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from roost.cli.runner import print_stderr
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.names import printable
 from roost.service.environment import strip_quotes
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
-
-if TYPE_CHECKING:
-    from roost.client.client import RoostClient
+lazy from roost.client.client import RoostClient
 
 DATABASE_VARIABLE: Final = "ROOST_COORDINATOR_DATABASE"
 SQLITE_FILE: Final = "roost.db"

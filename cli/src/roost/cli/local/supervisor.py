@@ -1,7 +1,5 @@
 """Keep the services of one machine running: restart a process that exits, rotate its log, and stop gracefully on a signal."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Say which device models will use, from the workers' reports, and the step to a better one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final

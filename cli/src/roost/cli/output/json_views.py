@@ -1,7 +1,5 @@
 """Output of --json. Field names are stable, and every field is always present."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from roost.cli.runner import Json

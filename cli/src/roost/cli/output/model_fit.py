@@ -1,7 +1,5 @@
 """Show how a model's memory is divided among each worker's GPUs and RAM."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Show a model's file and settings, each with its origin."""
 
-from __future__ import annotations
-
 import json
 
 import tomlkit

@@ -1,7 +1,5 @@
 """The tables of `roost serve`, which has one worker and therefore names none."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rich.console import Group, RenderableType

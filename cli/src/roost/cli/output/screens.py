@@ -1,7 +1,5 @@
 """Status display of `roost up`: a live table on a terminal, periodic lines otherwise."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol

@@ -7,8 +7,6 @@ Until it fits the terminal, it:
 4. lists each row as a block of its own, with all the columns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Rich tables for cluster state."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice

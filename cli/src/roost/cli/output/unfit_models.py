@@ -1,7 +1,5 @@
 """Name the user's models that no worker has the memory for, for a ready message."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

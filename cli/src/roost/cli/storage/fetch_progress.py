@@ -1,7 +1,5 @@
 """Show the progress of a model's download on stderr."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys
@@ -10,6 +8,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
+
+lazy from rich import console, progress  # it would slow every command's start
 
 from roost.cli.runner import print_stderr
 from roost.client.client import RoostClient
@@ -75,8 +75,6 @@ def download_bar(model: str, source: str = "") -> Iterator[Callable[[int, int], 
     if not sys.stderr.isatty():
         yield partial(DownloadProgress(model, source=source).show, "a worker")
         return
-    from rich import console, progress  # noqa: PLC0415 - it would slow every command's start
-
     columns = progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn()
     with progress.Progress(progress.TextColumn("{task.description}", markup=False), *columns, console=console.Console(stderr=True)) as bar:
         task = bar.add_task(model, total=None)

@@ -1,13 +1,11 @@
 """`roost models files` and `roost models prune`: show and free the disk space of the files that Roost has fetched on this machine."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -23,10 +21,17 @@ from roost.cluster.sizes import format_size, missing_unit, parse_size
 from roost.service.catalogue_file import CatalogueFile
 from roost.service.files import state_home
 from roost.service.process.startup import CannotStart
-
-if TYPE_CHECKING:
-    from roost.cli.runner import Json
-    from roost.worker.model_files.store.inventory import StoredFile
+lazy from roost.cli.runner import Json
+lazy from roost.service.config.codec import entry_from_wire
+lazy from roost.service.config.follower import ConfigFollower
+lazy from roost.worker.model_files.download.hub_names import HubNames
+lazy from roost.worker.model_files.store.inventory import (
+    StoredFile,
+    remove_file,
+    stored_files,
+)  # the worker's modules would slow every command's start
+lazy from roost.worker.model_files.store.model_store import ModelStore
+lazy from roost.worker.model_files.store.removal import delete_files, files_only_of
 
 DEFAULT_FOLDER = Path("~/.cache/roost/models")
 MODELS_VARIABLE = "ROOST_WORKER_MODELS"
@@ -88,8 +93,6 @@ def prune(
     require_extras("roost.worker")
 
     async def main() -> None:
-        from roost.worker.model_files.store.inventory import remove_file  # noqa: PLC0415 - as in _scan_files
-
         keep_bytes = parse_size(keep, "keep")
         found, names, named = _scan_files(folder.expanduser(), catalogue, state_dir)
         keeps_nothing = all(file.size_bytes > keep_bytes for file in found)
@@ -128,9 +131,6 @@ def _files_meant(word: str, found: list[StoredFile], names: dict[Path, list[str]
 
 async def delete_files_of(name: str, before: Catalogue, after: Catalogue) -> None:
     """Delete what Roost has downloaded on this machine for a model that a file no longer lists, and say how much that has freed."""
-    from roost.worker.model_files.download.hub_names import HubNames  # noqa: PLC0415 - as in _scan_files
-    from roost.worker.model_files.store.removal import delete_files, files_only_of  # noqa: PLC0415
-
     folder = Path(os.environ.get("ROOST_MODELS_DIR") or DEFAULT_FOLDER).expanduser()  # noqa: ASYNC240
     saved = HubNames(folder, {}).saved
     before = before.changed(saved)
@@ -147,10 +147,6 @@ def _scan_files(
     folder: Path, catalogue_path: Path | None, state_dir: Path | None
 ) -> tuple[list[StoredFile], dict[Path, list[str]], frozenset[Path]]:
     """Return the downloaded model files in `folder`, the model names that use each file, and the local paths set in models.toml."""
-    from roost.worker.model_files.download.hub_names import HubNames  # noqa: PLC0415
-    from roost.worker.model_files.store.inventory import stored_files  # noqa: PLC0415 - the worker's modules would slow every command's start
-    from roost.worker.model_files.store.model_store import ModelStore  # noqa: PLC0415
-
     try:
         own = CatalogueFile(catalogue_path, MODELS_VARIABLE)
     except CannotStart as error:
@@ -177,9 +173,6 @@ def _usual_catalogue() -> Iterator[Catalogue]:
 
 def _cluster_models(state_dir: Path | None) -> Iterator[list[ConfigEntry]]:
     """Yield the cluster's models as each worker on this machine has last received them."""
-    from roost.service.config.codec import entry_from_wire  # noqa: PLC0415 - as in _scan_files
-    from roost.service.config.follower import ConfigFollower  # noqa: PLC0415
-
     root = (state_dir or state_home()).expanduser()
     for folder in (root, *root.glob("*/"), *root.glob("*/*/")):
         if (folder / "snapshot").is_file():

@@ -3,8 +3,6 @@
 0.3.0 listed such models in the file. They stay there until their first change, so that an upgrade alone writes nothing to the database.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

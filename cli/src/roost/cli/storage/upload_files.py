@@ -1,7 +1,5 @@
 """Choose and check the files of an upload, by the rules for a folder of models."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

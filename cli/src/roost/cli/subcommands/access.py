@@ -1,7 +1,5 @@
 """`roost api-keys` and `roost tenants`: manage the keys and tenants in the cluster's database."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated, Any
 

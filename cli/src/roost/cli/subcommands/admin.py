@@ -1,7 +1,5 @@
 """Cluster administration subcommands: state, load, unload, unpin, drain, plan."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress

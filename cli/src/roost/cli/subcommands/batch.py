@@ -1,7 +1,5 @@
 """`roost batch`: run a file of requests as background work."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence
@@ -21,6 +19,7 @@ from roost.cli.runner import print_stderr, run
 from roost.cli.subcommands.records import seconds_text
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name, printable
+lazy from roost.cli.batch.sender import BatchSender  # httpx would slow down `roost --help`
 
 DEFAULT_URL: Final = "http://localhost:8080"
 LOG_EVERY_S: Final = 10.0  # without a terminal
@@ -50,8 +49,6 @@ def batch(
     """Run a file of requests as background work, model by model. Run it again to resume."""
 
     async def main() -> ExitCode | None:
-        from roost.cli.batch.sender import BatchSender  # noqa: PLC0415 - httpx would slow down `roost --help`
-
         try:
             items = read_items(path.read_bytes(), [check_model_name(name) for name in dict.fromkeys(models or ())])
         except OSError as error:

@@ -1,7 +1,5 @@
 """What the subcommands that manage models, keys and tenants share: editing an entry, and printing the result."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Any

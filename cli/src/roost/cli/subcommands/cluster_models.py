@@ -1,7 +1,5 @@
 """`roost models add --cluster`, `set`, `show` and `remove --cluster`: manage the models in the cluster's database."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`roost certs` and `roost token`: create TLS certificates and bearer tokens."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated, Final
@@ -17,6 +15,7 @@ from roost.cluster.names import check_worker_name
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token
 from roost.service.files import open_file, write_file
+lazy from roost.cli.enrolment.state import StateFolder  # needs the extras of `roost init`
 
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 SERVER_ROLES: Final = (Role.WORKER, Role.SIDECAR, Role.COORDINATOR, Role.GATEWAY)
@@ -93,8 +92,6 @@ def revoke_certificates(folder: Folder, role: RoleName, name: Name) -> None:
 
 
 def _has_joined(folder: Path, name: str) -> bool:
-    from roost.cli.enrolment.state import StateFolder  # noqa: PLC0415 - needs the extras of `roost init`
-
     with StateFolder(folder).registry() as registry:
         return name in registry.nodes
 

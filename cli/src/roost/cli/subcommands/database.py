@@ -1,7 +1,5 @@
 """`roost database`: check, back up, restore and accept the coordinator's database."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os
@@ -9,7 +7,7 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from google.protobuf.json_format import MessageToDict
@@ -26,9 +24,9 @@ from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
 from roost.service.config.upload_folder import beside
 from roost.v1.admin_pb2 import SubscriberStatus, UploadedFile
-
-if TYPE_CHECKING:
-    from roost.coordinator.offline import OfflineAdmin
+lazy from roost.cli.enrolment.commands import stored_database  # only these commands need them
+lazy from roost.cli.local.state_database import SQLITE_FILE
+lazy from roost.coordinator.offline import OfflineAdmin
 
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup's file.", show_default=False)]
 Yes = Annotated[bool, typer.Option("--yes", metavar="", help="Do not ask for confirmation.")]
@@ -186,10 +184,6 @@ async def _admin(
 def _offline_admin(database: str, state_dir: Path | None) -> OfflineAdmin:
     """Open the database that the flags, the coordinator's variables or the state folder name, in this order."""
     require_extras("roost.coordinator")
-    from roost.cli.enrolment.commands import stored_database  # noqa: PLC0415 - only these commands need them
-    from roost.cli.local.state_database import SQLITE_FILE  # noqa: PLC0415
-    from roost.coordinator.offline import OfflineAdmin  # noqa: PLC0415
-
     default = ""
     if state_dir is not None:
         state_dir = Path(os.path.expanduser(state_dir)).absolute()  # noqa: PTH111 - Path.expanduser may raise

@@ -1,7 +1,5 @@
 """`roost doctor`: diagnose a cluster and suggest fixes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import asdict
@@ -24,6 +22,8 @@ from roost.cli.runner import Json, print_json, print_stderr, require_extras, run
 from roost.cluster.config_entries import MODEL
 from roost.cluster.errors import RoostError
 from roost.cluster.names import printable
+lazy from roost.cli.doctor.gpu_probes import describe_software, local_gpus  # needs the worker extra
+lazy from roost.cli.doctor.gpu_trial import run_trial
 
 _STYLE = {FindingSeverity.BROKEN: "red", FindingSeverity.WARNING: "yellow"}
 
@@ -115,16 +115,11 @@ def doctor(
 
 
 async def _local_gpus() -> tuple[Sequence[LocalGpu], list[Finding]]:
-    from roost.cli.doctor.gpu_probes import local_gpus  # noqa: PLC0415 - needs the worker extra
-
     async with local_gpus() as (_, gpus, findings):
         return gpus, findings
 
 
 async def _check_gpus(models: Path | None, model: str, *, as_json: bool) -> ExitCode:
-    from roost.cli.doctor.gpu_probes import describe_software  # noqa: PLC0415 - needs the worker extra
-    from roost.cli.doctor.gpu_trial import run_trial  # noqa: PLC0415
-
     trial = await run_trial(models, model, print_stderr if as_json else _print)
     view: dict[str, Json] = {
         "passed": trial.has_passed,

@@ -1,7 +1,5 @@
 """`roost explain`: list recent requests, or show why a request was routed to its worker."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`roost forecast`: show the scheduler's demand forecast for each model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 

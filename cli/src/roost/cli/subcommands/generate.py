@@ -1,7 +1,5 @@
 """`roost generate` streams a completion, and `roost schedule` shows which worker a request would go to."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """`roost members` and `roost keys`: gossip membership and encryption keys."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import secrets

@@ -1,7 +1,5 @@
 """`roost install-gpu`: replace the installed llama.cpp with the build for this machine's GPU, and put it back if that does not work."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.metadata
 import os
@@ -24,6 +22,8 @@ from roost.cli.options import examples
 from roost.cli.runner import print_stderr, require_extras
 from roost.cluster.errors import InvalidField
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
+lazy from roost.worker.gpu.compute_check import GpuMiscomputes, check_build  # needs the worker's extra
+lazy from roost.worker.gpu.discovery import CPU_BUILD, find_gpus
 
 PACKAGE: Final = "xllamacpp"
 
@@ -116,8 +116,6 @@ def _why_unusable() -> str:
 
     Raises _InstallFailed if a GPU is lost.
     """
-    from roost.worker.gpu.compute_check import GpuMiscomputes, check_build  # noqa: PLC0415 - needs the worker's extra
-    from roost.worker.gpu.discovery import CPU_BUILD, find_gpus  # noqa: PLC0415
 
     async def check() -> str:
         found = await find_gpus(os.environ)

@@ -1,7 +1,5 @@
 """`roost logs`: show the output of the processes that workers started for a model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress

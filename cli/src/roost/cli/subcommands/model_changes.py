@@ -1,7 +1,5 @@
 """Follow and describe a change of a model that its replicas take on one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

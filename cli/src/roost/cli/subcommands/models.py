@@ -1,7 +1,5 @@
 """`roost models`: list the cluster's models, and add and remove them in its database or in a catalogue file (models.toml)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """`roost pull`: add hub models to the running cluster, or download them to this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import signal

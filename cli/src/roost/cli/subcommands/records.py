@@ -1,7 +1,5 @@
 """`roost usage`, `roost requests` and `roost models history`: read the records in the cluster's database."""
 
-from __future__ import annotations
-
 import datetime as dt
 import sys
 import time

@@ -1,7 +1,5 @@
 """`roost replay`: re-run a scheduler's recorded routing decisions with the same policy or another one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`roost restart`: restart workers one at a time without failing requests."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable

@@ -1,7 +1,5 @@
 """`roost serve`: serve models from this machine, in one process."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path
@@ -28,6 +26,9 @@ from roost.cluster.quantities import means_no_limit, parse_duration
 from roost.service.model_folder import is_model_path
 from roost.service.process.addresses import is_loopback_host
 from roost.service.process.startup import python_module
+lazy from roost.cli.local.one_process import run_services  # needs the services' extras
+lazy from roost.cli.local.serve_settings import ServeOptions
+lazy from roost.cli.local.served_models import ServedModels, discover
 
 DEFAULT_IDLE = "30m"
 _SOURCE_VARIABLES = ("ROOST_WORKER_MODELS", "ROOST_WORKER_ADOPT")
@@ -126,10 +127,6 @@ def serve(
     if any(sources):
         services.append("roost.worker.engines.llama_server")
     check_installed(services, paths[0] if paths else None, has_builtin_gguf=not (models or adopt))
-    from roost.cli.local.one_process import run_services  # noqa: PLC0415 - needs the services' extras
-    from roost.cli.local.serve_settings import ServeOptions  # noqa: PLC0415
-    from roost.cli.local.served_models import ServedModels, discover  # noqa: PLC0415
-
     paths = [checked_models(path, "MODELS") for path in paths]
     discovers = not (paths or adopt or any(map(os.environ.get, _SOURCE_VARIABLES)))
     if sources and not is_loopback_host(host or os.environ.get("ROOST_GATEWAY_HOST") or "127.0.0.1"):

@@ -3,8 +3,6 @@
 All arguments are passed through, including --help.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import NoReturn

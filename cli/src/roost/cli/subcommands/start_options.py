@@ -1,7 +1,5 @@
 """The options that `roost serve` and `roost up` share. Each command says what its default is."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import typer

@@ -1,7 +1,5 @@
 """`roost top`: a live view of workers, models and traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """`roost up`: run a complete cluster on this machine."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from importlib.resources import files
@@ -35,6 +33,7 @@ from roost.cluster.sizes import missing_unit
 from roost.service.files import PRIVATE_FOLDER, locked, make_folder, state_home
 from roost.service.process.addresses import is_loopback_host, reachable_host
 from roost.service.process.memory_limit import SHARED_MEMORY
+lazy from roost.cli.local.gpus import divide_gpus  # needs the worker extra
 
 WORKERS = 3
 COORDINATOR_PORT = 9000
@@ -239,8 +238,6 @@ def up(
         print_stderr(f"warning: --memory: {problem}")
 
     async def main(etcd_dir: str) -> ExitCode:
-        from roost.cli.local.gpus import divide_gpus  # noqa: PLC0415 - needs the worker extra
-
         default_workers = 1 if adopt else WORKERS
         count, gpus, notes, gpu_steps = await divide_gpus(models, workers, default_workers, is_simulated=simulated, adopts=bool(adopt))
         http_port = GATEWAY_PORT if gateway_port is None else gateway_port

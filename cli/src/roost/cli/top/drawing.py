@@ -1,7 +1,5 @@
 """Render `roost top`: a totals line, the rows that fit, and the selected row's details."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Build the worker and model rows of `roost top`. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

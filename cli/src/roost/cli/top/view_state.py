@@ -1,7 +1,5 @@
 """View settings of `roost top`, and the key bindings that change them. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 

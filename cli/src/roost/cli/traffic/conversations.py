@@ -4,8 +4,6 @@ A chat that ends frees its model, as `ollama stop` does. So models swap, and the
 the workers have.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncGenerator

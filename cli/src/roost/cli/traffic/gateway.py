@@ -1,7 +1,5 @@
 """Send the requests of `roost traffic --gateway` through a gateway's gRPC API, instead of straight to the schedulers and workers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 
 import grpc

@@ -1,7 +1,5 @@
 """Open-loop load generator with a concurrency limit."""
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import itertools

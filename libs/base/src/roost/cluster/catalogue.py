@@ -3,8 +3,6 @@
 `parse_catalogue` parses the text of a `models.toml`. Every error names the file and line.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

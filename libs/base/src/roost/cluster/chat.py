@@ -1,7 +1,5 @@
 """Validated chat messages and options, as passed from clients to engines, and the token deltas that come back."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Final

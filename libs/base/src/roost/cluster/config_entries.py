@@ -1,7 +1,5 @@
 """The entries of the cluster's configuration, which the coordinator stores and sends to workers and gateways."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ A later turn still has the coarser ones among its own block hashes, so a descrip
 match a prompt that was rewound by up to three quarters.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Iterator, Mapping

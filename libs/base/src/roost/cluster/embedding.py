@@ -1,7 +1,5 @@
 """A validated embedding request, as passed from clients to engines."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

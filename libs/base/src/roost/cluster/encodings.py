@@ -1,7 +1,5 @@
 """Decode text files in the encodings that editors and spreadsheets use, such as UTF-8 and UTF-16. No IO."""
 
-from __future__ import annotations
-
 import codecs
 from typing import Final
 

@@ -3,8 +3,6 @@
 Domain code raises only these, and RPC handlers let them propagate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar, Final
 

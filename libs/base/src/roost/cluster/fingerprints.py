@@ -3,8 +3,6 @@
 Workers with equal fingerprints produce the same text for the same request.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

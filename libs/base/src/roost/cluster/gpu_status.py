@@ -1,7 +1,5 @@
 """What a worker reports about its GPUs as a whole, and the remedy for a GPU that it has lost. No IO."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final, NamedTuple

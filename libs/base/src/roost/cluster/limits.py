@@ -1,7 +1,5 @@
 """Limits shared by clients and servers."""
 
-from __future__ import annotations
-
 from typing import Final
 
 MAX_PROMPT_BYTES: Final = 8 * 1024 * 1024  # half of the gRPC message limit

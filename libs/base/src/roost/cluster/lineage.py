@@ -4,8 +4,6 @@ Each database has a random identity, and a revision that only grows. A restore o
 the ones that it replaces. So a mistyped location, an empty volume and an older copy are all refused, and none can revive a revoked key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

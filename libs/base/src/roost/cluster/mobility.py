@@ -1,7 +1,5 @@
 """The one rule for whether a response that has begun may leave its worker. Workers migrate by it, and clients fail over by it."""
 
-from __future__ import annotations
-
 import enum
 
 

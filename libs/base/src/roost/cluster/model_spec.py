@@ -1,7 +1,5 @@
 """Define `ModelSpec`, one model's validated settings from models.toml: engine, source, size, limits and engine options."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Validate names, and suggest known names for a mistyped one."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable, Iterator, Sequence

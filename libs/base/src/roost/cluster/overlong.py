@@ -1,7 +1,5 @@
 """Recognize the error for a prompt that exceeds the context. Most model servers have no code for it."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ Blocks are smallest at the prompt's end, where the next turn continues it, and g
 the point where they part: it is at most 512 bytes, or a third of the longer remainder, before that point.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 from collections.abc import Callable, Iterable

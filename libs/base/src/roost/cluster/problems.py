@@ -1,7 +1,5 @@
 """What is wrong with a worker now, as far as its report shows. The metrics and the console share this. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

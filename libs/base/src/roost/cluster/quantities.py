@@ -3,8 +3,6 @@
 Each function takes a number or its text, and raises InvalidField for `field`. Text that has two readings is an error. Callers check ranges.
 """
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from typing import Final

@@ -1,7 +1,5 @@
 """How a cluster's gateways reach a worker: the values of `WorkerState.reach`, and their descriptions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.errors import InvalidField

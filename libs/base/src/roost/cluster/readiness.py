@@ -1,7 +1,5 @@
 """A worker's part in a rollout: the values of `WorkerState.readiness`, and the pools that workers' names show."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.errors import InvalidField

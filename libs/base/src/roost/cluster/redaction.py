@@ -1,7 +1,5 @@
 """Remove the secrets that URLs carry from text that a client, a log or a record will get."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ To add a scalar field, append it to `WorkerState`, add a row here, and add it to
 into the proto's `WorkerRecord`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 from operator import attrgetter, itemgetter

@@ -1,7 +1,5 @@
 """Read the names of settings as users type them: `at_once`, `at-once` and `At Once` are one name."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from roost.cluster.errors import InvalidField

@@ -1,7 +1,5 @@
 """Format byte sizes for people. Separate from their parser, because errors use it and the parser raises errors."""
 
-from __future__ import annotations
-
 
 def format_size(size_bytes: int) -> str:
     """Format a size in powers of 1000 with 3 significant digits: "253 MB", "13.5 GB", "512 B"."""

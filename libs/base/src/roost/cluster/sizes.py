@@ -1,7 +1,5 @@
 """Parse and format byte sizes such as "300MB", "13.48GB" and "2GiB"."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Small helpers for values: a decorator for immutable classes on hot paths, field copying, and access to JSON of unknown shape."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, cast, dataclass_transform

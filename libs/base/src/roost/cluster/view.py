@@ -5,8 +5,6 @@ Invariants: an entry only moves forward (by worker start time, then report numbe
 out, and it ignores time during which this process was stalled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """What a worker reports about the work on one model's server: what it holds now, how fast it is, and what its requests are like."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """`WorkerState`: one validated, immutable report of a worker's state."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Pass the console's management requests from its HTTP threads to a gateway's JSON routes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Mapping

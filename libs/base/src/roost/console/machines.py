@@ -1,7 +1,5 @@
 """Describe machines for the console's picture: each GPU and the RAM, with the replicas in it. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypedDict
 

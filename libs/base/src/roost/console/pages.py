@@ -1,7 +1,5 @@
 """Serve the web console over HTTP: the page, its scripts, live cluster updates, explanations of routing decisions, and the playground."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from http import HTTPStatus

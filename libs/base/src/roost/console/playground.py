@@ -3,8 +3,6 @@
 Only a gateway has a playground, because only a gateway enforces the API's limits. Other processes link to a gateway's console.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import queue

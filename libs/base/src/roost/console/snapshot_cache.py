@@ -4,8 +4,6 @@ The event loop only collects references. The refresh interval adapts so that ren
 cluster's size and the number of viewers. Without viewers, no work is done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
@@ -14,7 +12,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
 from dataclasses import replace
 from json import dumps
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from google.protobuf.json_format import MessageToDict
 
@@ -32,8 +30,6 @@ IDLE_FACTOR: Final = 100  # the refresh interval is at least this many times the
 MAX_EVENTS: Final = 50
 SOURCE_TIMEOUT_S: Final = 5.0
 MAX_VIEWERS: Final = 32  # each viewer has a thread, and may have its own scope
-
-T = TypeVar("T")
 
 
 class ConsoleEvent(NamedTuple):
@@ -185,7 +181,7 @@ class SnapshotCache:
         view["told"] = tuple(snapshot.recent_requests) if with_requests else 0
         return dumps(view, separators=(",", ":")).encode()
 
-    def _timed(self, work: Callable[[], T]) -> T:
+    def _timed[T](self, work: Callable[[], T]) -> T:
         began = time.thread_time()
         try:
             return work()

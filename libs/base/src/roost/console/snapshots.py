@@ -1,7 +1,5 @@
 """The cluster snapshot that the console displays, and the interface that provides it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

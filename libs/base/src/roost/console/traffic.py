@@ -1,7 +1,5 @@
 """Compute the error rate, time to first token (TTFT) and token figures that the web console shows, over a sliding window."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Up to MAX_ROWS workers are a picture of their machines. More are a grid, with ex
 This bounds the size of each update sent to the browser.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The client's timeouts and retry limits for one inference request."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The IO actions that `Flow`, the client's state machine, asks its caller to run. Each result is passed back as an event."""
 
-from __future__ import annotations
-
 from roost.cluster.errors import RoostError
 from roost.cluster.values import value
 from roost.flow.events import WorkerChoice

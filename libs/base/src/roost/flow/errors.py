@@ -1,7 +1,5 @@
 """Errors raised on the client side. Errors that servers return are in `roost.cluster.errors`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

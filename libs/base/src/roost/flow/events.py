@@ -1,7 +1,5 @@
 """The inputs of `Flow`, the client's state machine for one generation. Events from a worker's stream are in `stream_events`."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from roost.cluster.errors import RoostError

@@ -14,8 +14,6 @@ Invariants: tokens are emitted once each and in order, across workers; an event 
 are final; the flow ends by its deadline if the driver calls `handle_timer` at `next_timer`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final

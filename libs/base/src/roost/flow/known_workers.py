@@ -1,7 +1,5 @@
 """Client-side history: recently used workers, to call directly if no scheduler responds. No IO."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection
 from dataclasses import dataclass, field

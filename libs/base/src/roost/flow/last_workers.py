@@ -1,7 +1,5 @@
 """Client-side history: the worker that served each conversation's last turn, for the time in which no scheduler knows it. No IO."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final

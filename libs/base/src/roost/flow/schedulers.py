@@ -3,8 +3,6 @@
 A scheduler that fails moves to the end of the order. It regains its place after answering requests or health checks for STEADY_S seconds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

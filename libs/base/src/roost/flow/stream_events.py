@@ -3,8 +3,6 @@
 `Started` and `Progress` may come in between. `Resumed` is added by the client after a failover.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 

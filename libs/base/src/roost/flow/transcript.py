@@ -1,7 +1,5 @@
 """The client's record of a generation so far, from which another worker can resume it."""
 
-from __future__ import annotations
-
 from array import array
 from dataclasses import dataclass
 

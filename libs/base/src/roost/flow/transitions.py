@@ -5,8 +5,6 @@ before can be called) and `GAVE_UP` (no retry is possible or wanted).
 Any failure after the first token reaches the caller as GenerationInterrupted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Track one generation's worker failures: which workers to exclude, when to stop retrying, and which error to raise."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Mapping

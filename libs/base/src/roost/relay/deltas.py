@@ -1,7 +1,5 @@
 """Join the pieces of an OpenAI stream into what the response would have been without streaming. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

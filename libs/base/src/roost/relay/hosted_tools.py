@@ -4,8 +4,6 @@ Coding agents offer them beside their own functions, so that mixture is served w
 them, and is rejected.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Split a JSON object into its top-level fields without parsing their values. The bytes of every value stay as they were written."""
 
-from __future__ import annotations
-
 import codecs
 import itertools
 import re

@@ -3,8 +3,6 @@
 These are the fields that it knows, but reads in its own way. `output_fields` has those that it does not know.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import UnionType
 from typing import Final

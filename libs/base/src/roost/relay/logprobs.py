@@ -1,7 +1,5 @@
 """Convert log probabilities between the formats of chats and completions. No IO."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from typing import Final, NotRequired, TypedDict

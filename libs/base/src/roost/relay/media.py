@@ -1,7 +1,5 @@
 """Shorten the pictures and recordings in a prompt's JSON text, so that its length and prefixes are a fair measure of its tokens. No IO."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from typing import Final

@@ -1,7 +1,5 @@
 """Types for an HTTP request forwarded to a model server and its response chunks, and lists of headers that are never forwarded."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

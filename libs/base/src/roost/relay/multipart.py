@@ -1,7 +1,5 @@
 """Find one text field in a multipart/form-data body, without copying the files beside it."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -8,8 +8,6 @@ Model servers ignore the fields that they do not know. So a request passes two s
 Each function reads the request through `given`, which returns a field's value, or None for an absent field.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import re

@@ -3,8 +3,6 @@
 0-9 is Roost's scale, highest first. Any other whole number is on the model server's own scale, and only the server reads it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from roost.cluster.names import PRIORITIES

@@ -1,7 +1,5 @@
 """What a model server reports of its prefix cache."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The HTTP routes that are forwarded to model servers. Any other path is forwarded only if the model's `options.routes` lists it."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Keep the server-sent events that a client has received, unparsed and compressed, for failover to another worker. No IO."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

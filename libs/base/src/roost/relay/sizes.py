@@ -1,7 +1,5 @@
 """Measure the input of a request that has no prompt to hash, so that clients and workers agree on its size."""
 
-from __future__ import annotations
-
 from roost.relay.messages import HttpRequest
 from roost.relay.routes import Task, find_route
 

@@ -4,8 +4,6 @@ A *rerun* generates from the beginning: its output must repeat what the client r
 A *continuation* generates from the end of the text that the client received, and must not start the response again.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict, deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Read and write server-sent events in the form that workers send them: whole events, LF line ends, and one `data` line each."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, Final

@@ -5,8 +5,6 @@ the output so far (plain text, without tool calls or reasoning) must all allow i
 So is one whose output a continuation would change (`prefers_rerun`). It is continued only if the rerun differs from what was sent.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet

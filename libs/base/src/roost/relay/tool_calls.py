@@ -1,7 +1,5 @@
 """Join the fragments of streamed tool calls, whichever server sent them. No IO."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

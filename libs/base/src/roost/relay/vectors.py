@@ -1,7 +1,5 @@
 """Apply `dimensions` to an embedding, for a server that ignores the field. No IO."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Read the model catalogue from a file or a folder of GGUF files, and reload it when that changes."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence

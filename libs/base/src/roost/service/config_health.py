@@ -3,8 +3,6 @@
 Health checks need no credentials, so `roost doctor` sees a broken tokens file even when the file has locked every token out.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterable, Collection
 from contextlib import aclosing
 from typing import Final, cast

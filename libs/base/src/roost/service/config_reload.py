@@ -1,7 +1,5 @@
 """Reload a small config file (tokens, tenant limits) within 1 s of a change, and track which files are broken."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

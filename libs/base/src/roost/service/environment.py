@@ -1,7 +1,5 @@
 """Normalize environment variable values, and detect misspelt variable names, which would otherwise be ignored silently. No IO."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """Map `roost.cluster.errors` to gRPC statuses and back. Error details are sent as `google.rpc.Status`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, cast

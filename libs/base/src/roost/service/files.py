@@ -1,7 +1,5 @@
 """Create files and folders with an exact mode, whatever the umask, check that secret files are private, and detect changes."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

@@ -1,7 +1,5 @@
 """What a scan of the model folders has left out: for the log, and for a request that names such a file."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path, PurePath

@@ -1,7 +1,5 @@
 """Check a gRPC server's health with grpcio. Slower to import than `health_probe`, but reports why a check failed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -4,18 +4,14 @@ The check runs every few seconds in every container, and importing grpc takes 20
 9113) with literal headers (RFC 7541).
 """
 
-from __future__ import annotations
-
 import socket
 import struct
+lazy import io
+lazy import ssl  # importing it takes half as long as a plaintext check
+lazy from pathlib import Path
 
-TYPE_CHECKING = False  # avoids the time that importing `typing` takes
-if TYPE_CHECKING:
-    import io
-    from pathlib import Path
-
-    ProbeFiles = tuple[Path, Path | None, Path | None]
-    """PEM files: the CA of the server's certificate, and the client certificate and key if the server requires them."""
+# PEM files: the CA of the server's certificate, and the client certificate and key if the server requires them.
+type ProbeFiles = tuple[Path, Path | None, Path | None]
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RESET, _SETTINGS, _GOAWAY = 0, 1, 3, 4, 7
@@ -54,8 +50,6 @@ def _connect(host: str, port: int, timeout_s: float, tls: ProbeFiles | None) -> 
     connection = socket.create_connection((host, port), timeout_s)
     if tls is None:
         return connection
-    import ssl  # noqa: PLC0415 - importing it takes half as long as a plaintext check
-
     try:
         authority, certificate, key = tls
         context = ssl.create_default_context(cafile=authority)

@@ -5,18 +5,16 @@ serving, 1 if it is not or does not respond, and 2 for invalid arguments. It rea
 image's built-in check also works with TLS.
 """
 
-from __future__ import annotations
-
 import os
 import sys
+lazy import argparse
+lazy from collections.abc import Mapping, Sequence
+lazy from pathlib import Path
 
-from roost.service.health_probe import TYPE_CHECKING, is_serving
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
-
-    from roost.service.health_probe import ProbeFiles
+from roost.service.health_probe import ProbeFiles, is_serving
+lazy from roost.service.environment import strip_quotes
+lazy from roost.service.health_call import check_health
+lazy from roost.service.tls import TlsFiles
 
 TLS_FILES = {
     "authority": "PEM file of the CA that signed the server's certificate; turns TLS on",
@@ -36,9 +34,6 @@ def main(arguments: Sequence[str] | None = None, environment: Mapping[str, str] 
         sys.stdout.write(f"{target} SERVING\n")
         return 0
     # Only grpcio can report why the check failed. It is slow to import, so load it only on failure.
-    from roost.service.health_call import check_health  # noqa: PLC0415
-    from roost.service.tls import TlsFiles  # noqa: PLC0415
-
     tls = TlsFiles(files[1], files[2], files[0]) if files else None
     health = check_health(target, service=service, tls=tls, deadline_s=DEADLINE_S)
     sys.stdout.write(f"{target} {health.status}\n")
@@ -51,11 +46,6 @@ def _variable(name: str) -> str:
 
 def _parse_args(args: Sequence[str], environment: Mapping[str, str]) -> tuple[str, str, ProbeFiles | None]:
     """Parse the arguments into target, service and TLS files. Exits 2 if they are invalid."""
-    import argparse  # noqa: PLC0415
-    from pathlib import Path  # noqa: PLC0415
-
-    from roost.service.environment import strip_quotes  # noqa: PLC0415
-
     parser = argparse.ArgumentParser(prog="python -m roost.service.healthcheck", description="Exit 0 if a gRPC server is serving.")
     parser.add_argument("target", metavar="HOST:PORT")
     parser.add_argument("--service", default="", help="fully qualified service name; default: the whole server")

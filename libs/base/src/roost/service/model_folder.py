@@ -1,7 +1,5 @@
 """List the GGUF files in a folder, so that they can be served without being listed in a models.toml."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Choose between the two addresses of a worker or sidecar: the one for clients, and the one inside its private network."""
 
-from __future__ import annotations
-
 import os
 from typing import Final, Protocol
 

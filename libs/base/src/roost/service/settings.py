@@ -1,7 +1,5 @@
 """Parse settings once into a frozen, validated object. Flags override environment variables, which override defaults."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

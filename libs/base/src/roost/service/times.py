@@ -1,7 +1,5 @@
 """Parse the points in time that users type. No IO."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from contextlib import suppress

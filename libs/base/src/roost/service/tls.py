@@ -1,7 +1,5 @@
 """Load and validate TLS files, and explain failed connections."""
 
-from __future__ import annotations
-
 import ssl
 from codecs import BOM_UTF8
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The installed version of Roost, and how servers tell it to their callers."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final

@@ -1,7 +1,5 @@
 """Keep a small table in a private JSON file of a state folder."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Keep a process's copy of the cluster's weights records on disk, and serve it to workers. See `roost.cluster.models.weights`."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Authorization: every method against every role, and real servers with real certificates and tokens."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import pkgutil

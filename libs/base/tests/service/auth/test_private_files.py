@@ -1,7 +1,5 @@
 """World-readable secrets are rejected with the command that fixes them. Docker and Kubernetes secret mounts are accepted."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A cluster that requires keys: its console and metrics need a credential."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Call every method on a real server with every role, by certificate and by token, and compare with the access table."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import pkgutil

@@ -1,7 +1,5 @@
 """Tenant limits: the tenants file, who may act for a tenant, and rate limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Delta reports: the reader of a stream always knows the worker's complete state."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The addresses by which others reach this machine."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

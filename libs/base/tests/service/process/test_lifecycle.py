@@ -1,7 +1,5 @@
 """Each test runs a small program of its own: signals and exit codes belong to whole processes."""
 
-from __future__ import annotations
-
 import platform
 import resource
 import signal

@@ -1,7 +1,5 @@
 """A client that connects during shutdown is served or rejected, never left hanging."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

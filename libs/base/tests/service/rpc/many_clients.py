@@ -3,8 +3,6 @@
 This is a separate program because one process may not have enough file descriptors for both ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import cast

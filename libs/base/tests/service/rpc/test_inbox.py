@@ -1,7 +1,5 @@
 """The buffer of a call's unread messages."""
 
-from __future__ import annotations
-
 import asyncio
 
 from roost.service.rpc.h2.inbox import MAX_CONSECUTIVE_READS, Inbox, StreamControl

@@ -1,7 +1,5 @@
 """Required behaviour of both gRPC servers, grpcio and native: the same calls from real clients, and raw frames for misbehaviour."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import resource
@@ -11,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 import grpc
 import ngh2
@@ -35,7 +33,6 @@ Unary = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
 Many = grpc.aio.StreamStreamMultiCallable[bytes, bytes]
 Run = Callable[[], AbstractAsyncContextManager[tuple[grpc.aio.Channel, RpcServer]]]
 
-T = TypeVar("T")
 current_request: ContextVar[bytes] = ContextVar("current_request")
 
 NAME = "inference.GRPCInferenceService"  # a service that clients may call; `EchoService` supplies the handlers
@@ -370,7 +367,7 @@ type BidiCall[T] = Callable[[Callable[[RawClient], T]], Awaitable[T]]
 
 
 @pytest.fixture
-def raw_client(run: Run) -> BidiCall[T]:
+def raw_client[T](run: Run) -> BidiCall[T]:
     """Run a raw client against a server, then check that the server still serves others."""
 
     async def open_bidi(bidi: Callable[[RawClient], T]) -> T:

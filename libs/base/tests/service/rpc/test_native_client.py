@@ -1,7 +1,5 @@
 """The native channel against grpcio and native servers: message delivery, call termination and connection handling."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

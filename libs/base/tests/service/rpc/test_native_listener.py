@@ -1,7 +1,5 @@
 """Behaviour specific to the native server: graceful connection closing, and parsing arbitrary input."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """How many large requests are received at once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The metrics port, as Prometheus and browsers use it."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import struct

@@ -1,7 +1,5 @@
 """`RoostClient.admin`: manage the cluster's models, groups, API keys and tenants, and its database."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import hashlib

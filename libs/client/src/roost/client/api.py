@@ -1,11 +1,9 @@
 """The clients for applications, which call a gateway's `roost.api.v1.Inference` and return its messages."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncGenerator, Generator, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, NamedTuple, Self, Unpack
 
 import grpc
 
@@ -43,9 +41,6 @@ _LOCAL_ERRORS: Final = {
     ),
 }
 _CHANNEL_OPTIONS: Final = (("grpc.max_receive_message_length", -1), ("grpc.max_reconnect_backoff_ms", 1000))
-
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 
 class _Gateway:
@@ -145,7 +140,9 @@ class Client:
                 return models
             request.page_token = page.next_page_token
 
-    def _call(self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request, options: CallOptions) -> Response:
+    def _call[Request, Response](
+        self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request, options: CallOptions
+    ) -> Response:
         try:
             return method(request, timeout=options.get("timeout_s"), metadata=self._gateway.metadata)
         except grpc.RpcError as error:
@@ -244,7 +241,9 @@ class AsyncClient:
                 return models
             request.page_token = page.next_page_token
 
-    async def _call(self, method: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, options: CallOptions) -> Response:
+    async def _call[Request, Response](
+        self, method: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, options: CallOptions
+    ) -> Response:
         try:
             return await method(request, timeout=options.get("timeout_s"), metadata=self._gateway.metadata)
         except grpc.RpcError as error:

@@ -1,7 +1,5 @@
 """Build the requests of `roost.api.v1` from Python values."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from types import UnionType

@@ -1,7 +1,5 @@
 """`RoostClient`: schedule requests, stream generations, and operate a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Convert protobuf responses to the client's result types. Enum values from a newer server become "unknown"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from roost.client.results import (

@@ -1,7 +1,5 @@
 """Collect the streamed events of one text generation into a single result object, `Generation`."""
 
-from __future__ import annotations
-
 from roost.client.results import Accepted, Completed, Decision, Event, Generation, Resumed, Scheduled, Token
 
 

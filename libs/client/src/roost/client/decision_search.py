@@ -1,7 +1,5 @@
 """Find a request's routing decisions. Each scheduler keeps only its own, and any sidecar may have made them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Errors that arise in the client. A server's rejections are raised as `roost.cluster.errors`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from roost.cluster.errors import RoostError

@@ -1,7 +1,5 @@
 """The scheduler's decision records, as returned by `RoostClient.explain`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from roost.client.codec import decision_from_wire, skipped_worker_from_wire

@@ -6,8 +6,6 @@
 3. Interrupt the call when there is one, or at the time limit `Flow.give_up_at`. Any message from the worker ends the check instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Encode HTTP requests that a worker proxies to its model server (the `Worker.Forward` RPC), and decode the responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Run one generation request with asyncio: make the scheduler and worker RPCs that its retry state machine (`roost.flow`) asks for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A client for the membership and encryption key RPCs of the sidecars, which run beside workers and share state by gossip."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress

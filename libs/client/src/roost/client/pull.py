@@ -1,7 +1,5 @@
 """Add a model from the hub to a running cluster, and have a worker download it."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import AsyncGenerator, Awaitable

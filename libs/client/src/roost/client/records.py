@@ -1,7 +1,5 @@
 """`RoostClient.records`: read who used what, past requests, and the loads and unloads of models."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import io

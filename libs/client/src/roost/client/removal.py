@@ -1,7 +1,5 @@
 """Find a model or group by any of its names, and remove it, or only one of its aliases."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Generation options, validated before sending because protobuf's own errors are less helpful."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypedDict
 

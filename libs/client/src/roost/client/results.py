@@ -1,7 +1,5 @@
 """The immutable result types of `RoostClient`. Times are in seconds, sizes in bytes."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, replace
 from typing import Self

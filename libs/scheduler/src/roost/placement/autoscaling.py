@@ -5,8 +5,6 @@ its peak for 5 minutes, because removing a worker also unloads its models. The e
 differ widely or large models fragment memory. Minimums and pins are its floor.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The scheduler's immutable configuration."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

@@ -22,8 +22,6 @@ The driver passes events to `handle_event` and requests to `schedule`, drains `e
 release reserved slots; `now` is in seconds and never decreases.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Mapping

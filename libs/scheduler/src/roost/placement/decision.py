@@ -1,7 +1,5 @@
 """The scheduler's output: the chosen worker, the reason and the cost."""
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The actions (effects) that the IO-free scheduler returns for its caller to perform, in order."""
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A request that is diverted from a model still counts as demand for it. Each is c
 substitute to be worth. The model is loaded once the sum pays for its evictions, or the diversions outlast its starvation deadline.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """The input events of the scheduler state machine. Pass each to `Decider.handle_event` once, in order."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from roost.cluster.values import value

@@ -1,7 +1,5 @@
 """Choose the workers for an administrator's explicit request to load a model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

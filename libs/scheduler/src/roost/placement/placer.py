@@ -4,8 +4,6 @@ Invariants: every decision except a dry run holds one slot reservation until the
 has neither. The caller applies each worker report to the `ClusterView`, and passes the decisions that it confirms to `settle`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import replace

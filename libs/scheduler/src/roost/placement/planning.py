@@ -3,8 +3,6 @@
 Invariant: each load command is recorded in the scheduler's state before the next request is routed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 

@@ -1,7 +1,5 @@
 """Count the workers that each pool needs for the minimums and pins, whatever the traffic. A pool is a StatefulSet; see `pool_of`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache

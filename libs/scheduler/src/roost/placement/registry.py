@@ -1,7 +1,5 @@
 """The policy registry. Every named `Policy` class under `policies/` is discovered automatically."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pkgutil

@@ -1,7 +1,5 @@
 """Build the error for a request that no worker can take, with enough detail to decide whether to retry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Choose where to load replacements for the replicas of a worker that is about to stop. Nothing is evicted for one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from roost.cluster.readiness import LEAVING

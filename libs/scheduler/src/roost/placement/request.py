@@ -1,7 +1,5 @@
 """The scheduler's input: one request that needs a worker."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The source of randomness. It is injected, so that a run can be reproduced from its seed."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

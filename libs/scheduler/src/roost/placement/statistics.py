@@ -6,8 +6,6 @@ rejects is uncounted. Invariant: `hits + cold_starts + joins == total_requests`.
 A sidecar does not see the results of all its decisions, so it copies its local worker's counters instead.
 """
 
-from __future__ import annotations
-
 from roost.cluster.worker_state import CacheCounters, CacheResult, DecisionOutcome
 from roost.placement.decision import Action
 

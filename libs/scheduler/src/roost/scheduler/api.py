@@ -1,7 +1,5 @@
 """Transport-independent scheduler API, called by the RPC handlers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

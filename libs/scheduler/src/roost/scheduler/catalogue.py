@@ -1,7 +1,5 @@
 """Keep the scheduler's list of models up to date as models.toml changes and as scheduled preloading periods start and end."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

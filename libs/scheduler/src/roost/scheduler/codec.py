@@ -1,7 +1,5 @@
 """Convert the messages of scheduler streams to and from protobuf. See also `roost.service.codec.decisions`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

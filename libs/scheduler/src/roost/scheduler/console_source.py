@@ -1,7 +1,5 @@
 """Provide the scheduler's state to the web console. Another thread formats the state, so that the event loop is not held up."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from functools import partial

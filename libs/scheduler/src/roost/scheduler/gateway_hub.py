@@ -3,8 +3,6 @@
 All state belongs to the gateways' streams. A gateway that dies frees its slots, and gateways report theirs again to a new coordinator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

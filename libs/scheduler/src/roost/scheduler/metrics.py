@@ -1,7 +1,5 @@
 """Prometheus metrics of scheduling decisions and of commands to workers, shared by the coordinator and the gossip sidecar."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 

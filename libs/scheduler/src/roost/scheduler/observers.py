@@ -1,7 +1,5 @@
 """Observers of a scheduler's inputs and outputs, used for metrics, logging and recording. They never change its state."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Export the workers' problems from a scheduler, which also knows of workers that Prometheus cannot scrape."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Final

@@ -5,8 +5,6 @@ file is rotated to FILE.1. Each file starts with a snapshot of the scheduler's s
 size, whichever is larger, plus the events that were queued when it filled up.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

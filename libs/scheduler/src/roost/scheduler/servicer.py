@@ -1,7 +1,5 @@
 """gRPC handlers of `roost.v1.Scheduler`, which translate between protobuf and `SchedulerApi`."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The settings that the coordinator and the gossip sidecar have in common."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.parse import urlsplit
 

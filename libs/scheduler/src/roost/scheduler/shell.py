@@ -4,8 +4,6 @@ Observers see every input and output in order. The timer is armed whenever the s
 request is removed from the queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Track the gossip sidecar beside each worker. Sidecars can also schedule requests, so clients use them as fallback schedulers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.cluster.limits import MAX_SIDECARS

@@ -1,7 +1,5 @@
 """Trace sampled scheduling requests from arrival to response, including queueing time."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Convert the scheduler's state and decision records to protobuf, for `GetClusterState`, `WatchClusterState` and `ExplainDecision`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from types import MappingProxyType

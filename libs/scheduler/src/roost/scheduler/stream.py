@@ -4,8 +4,6 @@ Most requests get their response before the next is read. Queued requests wait c
 which applies backpressure to the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

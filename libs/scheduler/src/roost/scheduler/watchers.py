@@ -3,8 +3,6 @@
 A client's next snapshot is built only after it has taken the previous one, so a slow client delays only itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

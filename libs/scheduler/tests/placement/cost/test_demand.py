@@ -1,7 +1,5 @@
 """Per-model request rate estimates."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """How long a request would wait, case by case."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Placement on workers with GPUs: what fits, what a load evicts, what it waits for, and what is rejected."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Queueing approximations, compared with the exact formulas."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

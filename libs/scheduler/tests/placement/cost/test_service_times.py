@@ -1,7 +1,5 @@
 """Per-model service times, pooled across all workers."""
 
-from __future__ import annotations
-
 import math
 from types import MappingProxyType
 

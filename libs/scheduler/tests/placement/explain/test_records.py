@@ -1,7 +1,5 @@
 """The history of recent decisions."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Regret: the extra cost of another scheduler's choice. Computing it has no side effects."""
 
-from __future__ import annotations
-
 import pytest
 from placement_cases import UNEQUAL, Case, timings, worker
 

@@ -1,7 +1,5 @@
 """How long an idle replica is worth keeping, based on the gaps between its model's past requests."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 

@@ -1,7 +1,5 @@
 """Background plans: emptying a draining worker, and freeing a worker for a model that fits nowhere."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

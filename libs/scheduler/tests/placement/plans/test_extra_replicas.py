@@ -1,7 +1,5 @@
 """Replicas in spare memory: which queueing delay counts towards one, when it is created, and where. Time is an argument."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

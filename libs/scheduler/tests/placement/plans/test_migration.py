@@ -1,7 +1,5 @@
 """Migrating streams so that an absent model can load: when they move, where to, and when they stay."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

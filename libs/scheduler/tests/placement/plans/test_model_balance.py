@@ -1,7 +1,5 @@
 """Rebalancing models when memory is full: 2 workers with 1 slot and memory for 2 models each, 0.1 s per response, 1 s per load."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Forecasting demand from request history, and prewarming models before their requests arrive."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

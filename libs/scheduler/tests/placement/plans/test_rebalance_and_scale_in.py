@@ -1,7 +1,5 @@
 """Opportunistic migration plans: from the longest queue to free slots, and off a surplus worker."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

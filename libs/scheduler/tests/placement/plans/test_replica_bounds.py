@@ -1,7 +1,5 @@
 """Schedulers enforce the minimum and maximum replica counts of catalogue entries."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """consistent-hash: the same worker for the same model, but never far above the mean."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

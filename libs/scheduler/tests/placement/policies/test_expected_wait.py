@@ -1,7 +1,5 @@
 """The expected-wait policy: the lowest expected TTFT, including the delay caused to other requests."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """least-loaded and power-of-two: requests for each slot, then utilisation."""
 
-from __future__ import annotations
-
 import pytest
 from placement_cases import Case, idle_workers, worker
 

@@ -1,7 +1,5 @@
 """Invariants that every policy must hold."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

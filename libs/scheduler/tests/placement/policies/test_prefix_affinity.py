@@ -1,7 +1,5 @@
 """Prefix-aware routing: where prompts with a shared prefix go, and how long they may wait for it."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

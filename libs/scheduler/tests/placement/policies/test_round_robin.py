@@ -1,7 +1,5 @@
 """round-robin: in the order of names."""
 
-from __future__ import annotations
-
 from placement_cases import Case, idle_workers, worker
 
 

@@ -1,7 +1,5 @@
 """Querying a policy has no side effects; only committing its choice changes state."""
 
-from __future__ import annotations
-
 import ast
 import random
 from collections import Counter

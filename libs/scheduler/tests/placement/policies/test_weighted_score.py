@@ -1,7 +1,5 @@
 """The reference formula, exactly."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Late binding: which requests queue, when they are bound, and that none is lost."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

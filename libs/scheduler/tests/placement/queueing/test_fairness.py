@@ -1,7 +1,5 @@
 """Tenants that share a scheduler: binding order, who is charged for a model swap, and no effect without tenants."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable

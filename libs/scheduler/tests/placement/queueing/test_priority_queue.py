@@ -1,7 +1,5 @@
 """The priority queue: order, aging, bounds."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Re-routing requests that are queued on a sidecar's worker, with time as an argument."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

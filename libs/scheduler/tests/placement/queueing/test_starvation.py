@@ -1,7 +1,5 @@
 """The starvation deadline of a queue that waits for a load."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

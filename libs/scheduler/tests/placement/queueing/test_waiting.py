@@ -1,7 +1,5 @@
 """With default settings, a busy cluster makes requests wait, and only a cluster without workers is an outage."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

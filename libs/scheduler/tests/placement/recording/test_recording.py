@@ -1,7 +1,5 @@
 """A recording replays to the same decisions in any process, with any policy and any history."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

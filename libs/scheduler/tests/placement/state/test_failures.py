@@ -1,7 +1,5 @@
 """Backoff after failures on a worker: how long it lasts, what ends it, and that every policy respects it."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

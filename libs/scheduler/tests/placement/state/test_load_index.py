@@ -1,7 +1,5 @@
 """The index of least loaded workers, compared with a full scan."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Pinned memory is unavailable to other models: which workers stay eligible, and the rejection when none does."""
 
-from __future__ import annotations
-
 import pytest
 from placement_cases import GB, MODELS, Case, worker
 

@@ -1,7 +1,5 @@
 """A delta report leaves a scheduler in the same state as a full report."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Unit tests of reservations and statistics."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

@@ -10,8 +10,6 @@
     cancel r1, timer, lost w1, ended w1, liveness w1 dead, forget w1, silence, tick, stop
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable, Iterator

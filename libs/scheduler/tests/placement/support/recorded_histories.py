@@ -1,7 +1,5 @@
 """Random histories for a recorded scheduler."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Commands and results survive a protobuf round trip."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Load commands from schedulers: sent to workers, never awaited, and bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence

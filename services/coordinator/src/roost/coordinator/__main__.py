@@ -1,7 +1,5 @@
 """Run a coordinator until SIGINT or SIGTERM (`python -m roost.coordinator`). SIGHUP reloads the catalogue."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Build the coordinator's components and run them together."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -11,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from prometheus_client import CollectorRegistry
 
@@ -65,9 +63,7 @@ from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
 from roost.service.telemetry.tracing import Spans, export_spans
 from roost.service.weights_ledger import WeightsLedger
 from roost.v1 import admin_pb2_grpc, coordinator_pb2_grpc, records_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
-
-if TYPE_CHECKING:
-    from roost.coordinator.database.connection import Database
+lazy from roost.coordinator.database.connection import Database  # SQLAlchemy takes 0.2 s to import
 
 SCHEDULER: Final = "roost.v1.Scheduler"
 STOP_GRACE_S: Final = 2.0  # for in-flight calls; streams are closed immediately
@@ -159,8 +155,6 @@ async def _database(settings: CoordinatorSettings) -> AsyncIterator[Database | N
     if not settings.database:
         yield None
         return
-    from roost.coordinator.database.connection import Database  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
-
     with contextlib.closing(Database(settings.database)) as database:
         etcd_peers = [each if each.startswith("unix:/") else f"ipv4:{each}" for each in settings.etcd_servers]
         is_one_machine = not settings.kubernetes_lease and all(map(is_local_peer, etcd_peers))

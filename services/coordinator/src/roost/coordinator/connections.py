@@ -4,8 +4,6 @@ When a worker reconnects, the new stream replaces the old one once the scheduler
 not affect the worker's liveness.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The parts of a worker's stream that concern calls to it: requests to dial out, and the verdict on whether it can be reached."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """The coordinator's Prometheus metrics. `measure` updates the gauges about once per second."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Final

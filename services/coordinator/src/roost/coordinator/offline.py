@@ -1,7 +1,5 @@
 """Back up and restore a database without a running coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

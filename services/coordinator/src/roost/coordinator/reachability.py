@@ -4,8 +4,6 @@ The coordinator does not probe by itself: it never calls a worker, so its own ne
 unreachable only if every linked gateway has failed to connect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

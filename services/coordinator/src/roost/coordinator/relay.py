@@ -1,7 +1,5 @@
 """Join a caller's connection to one that a worker has opened. TLS runs between those two, so the coordinator only copies bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

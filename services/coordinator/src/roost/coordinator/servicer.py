@@ -1,7 +1,5 @@
 """gRPC handlers of `roost.v1.Coordinator`: worker streams, one-off worker reports and admin calls."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable
 from contextlib import closing
 from functools import partial

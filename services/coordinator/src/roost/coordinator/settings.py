@@ -3,8 +3,6 @@
 `ROOST_COORDINATOR` itself is a client setting: the coordinators' addresses.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import Field, ValidationInfo, field_validator

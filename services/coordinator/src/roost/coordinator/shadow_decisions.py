@@ -4,8 +4,6 @@ Both choices of worker are scored with the coordinator's fresher state, so the r
 pessimistic, because an active sidecar would also know its own recent decisions. Sampling does not affect real requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import replace

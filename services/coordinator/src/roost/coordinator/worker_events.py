@@ -1,7 +1,5 @@
 """Feed worker reports and stream events to the scheduler, and log and count liveness changes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Track the stream over which the coordinator sends commands to each worker. If a worker opens several, the newest is used."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`python -m roost.gateway`: run a gateway until SIGINT or SIGTERM."""
 
-from __future__ import annotations
-
 import os
 import sys
 

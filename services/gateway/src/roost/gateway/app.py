@@ -1,7 +1,5 @@
 """Construct the gateway's components and run them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

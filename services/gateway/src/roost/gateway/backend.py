@@ -1,7 +1,5 @@
 """Run an HTTP request: forward it to the model's HTTP server or, if the model has none, use the worker's `Generate` RPC."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress

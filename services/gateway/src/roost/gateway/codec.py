@@ -1,7 +1,5 @@
 """Convert between the messages of inference.proto and the client library's types."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Final
 

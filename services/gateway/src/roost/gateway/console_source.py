@@ -1,7 +1,5 @@
 """Supply the gateway's web console with the cluster state from the scheduler, and with the gateway's own recent requests."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

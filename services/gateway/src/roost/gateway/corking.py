@@ -4,8 +4,6 @@ Socket writes are half of the gateway's work per token. An overloaded gateway ha
 catch up. Otherwise, the only effect is that each token is sent 1 iteration later.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Translate the client library's errors into gRPC statuses for the gateway's callers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from typing import Final

@@ -1,7 +1,5 @@
 """The gateway's Prometheus metrics. All labels have bounded cardinality."""
 
-from __future__ import annotations
-
 from collections import Counter as Tally
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Run the prompts of the web console's playground like any API request, and describe their progress for the page."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import AsyncGenerator, Callable, Sequence

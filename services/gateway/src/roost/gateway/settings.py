@@ -1,7 +1,5 @@
 """The gateway's settings, from flags and `ROOST_GATEWAY_*` environment variables."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

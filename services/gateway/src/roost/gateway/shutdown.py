@@ -1,7 +1,5 @@
 """Graceful shutdown: move clients to other gateways, then wait for the open requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

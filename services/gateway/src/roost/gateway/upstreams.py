@@ -1,7 +1,5 @@
 """Pick the upstream servers for an external proxy: the `http_address` of the workers that the scheduler chooses."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Collection, Mapping

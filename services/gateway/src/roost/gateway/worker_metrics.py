@@ -1,7 +1,5 @@
 """Serve a worker's metrics at the gateway, since Prometheus cannot call a worker that only dials out."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Run a gossip sidecar until SIGINT, SIGTERM or the `Gossip.Leave` RPC. SIGHUP reloads the list of models."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Admin actions on a gossip sidecar: list members, join or leave the cluster, and manage encryption keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Build and run the sidecar: the process beside each worker that gossips its state and schedules requests. Start at `sidecar`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

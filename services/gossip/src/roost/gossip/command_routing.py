@@ -3,8 +3,6 @@
 A command takes at most one hop, because `Gossip.CommandWorker` only accepts commands for the receiving sidecar's own worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Pending datagrams are always read before timers run, so that a stalled process d
 buffer. After each step the node has no pending output, and the event loop timer is set to the node's next deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence

@@ -3,8 +3,6 @@
 Size, concurrency and duration are limited on both sides. Unreadable messages are dropped and counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import random

@@ -1,7 +1,5 @@
 """Feed gossip events and the local worker's reports to the sidecar's scheduler, and log membership changes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.gossip.core.local_view import LocalView

@@ -3,8 +3,6 @@
 A key file has one base64-encoded 32-byte key per line. The first key encrypts. Lines that start with # are comments.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import secrets

@@ -4,8 +4,6 @@ Only the most recently opened stream is current. The worker is suspect while it 
 scheduler sees is also gossiped. The worker and the sidecar can restart independently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.cluster.errors import InvalidField, WorkerSuperseded, WorkerUnreachable

@@ -1,7 +1,5 @@
 """The sidecar's Prometheus metrics. Gauges and protocol counters are sampled once a second."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

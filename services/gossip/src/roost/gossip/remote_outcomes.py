@@ -1,7 +1,5 @@
 """Complete explanations with the outcomes that other sidecars' workers have reported. Outcomes change too fast to gossip."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The gossip sidecar's gRPC handlers: its own worker's reports and commands, membership, encryption keys and cluster admin."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterable
 from dataclasses import replace

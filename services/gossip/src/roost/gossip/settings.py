@@ -1,7 +1,5 @@
 """The sidecar's settings, read at startup from flags and `ROOST_GOSSIP_*` environment variables."""
 
-from __future__ import annotations
-
 import re
 import socket
 from dataclasses import replace

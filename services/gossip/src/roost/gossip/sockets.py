@@ -1,7 +1,5 @@
 """Bind a gossip node's UDP and TCP sockets to one port number, and choose the address to advertise."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

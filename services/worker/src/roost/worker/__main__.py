@@ -1,7 +1,5 @@
 """Run a worker until SIGINT or SIGTERM (`python -m roost.worker`), or prepare model files (`... prepare [MODEL...]`)."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

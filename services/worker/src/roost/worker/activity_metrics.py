@@ -1,7 +1,5 @@
 """The gauges of what a worker is doing now: who waits where, which models it holds, and how full their KV caches are."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

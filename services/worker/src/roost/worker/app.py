@@ -1,7 +1,5 @@
 """Build the worker's components and run them together."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Large byte strings kept as tuples of chunks and not joined: allocating one large buffer takes 10 times as long as copying the bytes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 ByteChunks = tuple[bytes, ...]  # no chunk is empty

@@ -4,8 +4,6 @@ A stamp is valid for the file's size and mtime. That of a user's file also has t
 and keep the other two. Roost's own files do without it, so that they stay valid when the models folder is copied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

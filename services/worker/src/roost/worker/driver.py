@@ -1,7 +1,5 @@
 """Connect the worker's state machine, which does no IO, to the components that execute its actions, such as loading a model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.worker.core.effects import Effect

@@ -1,7 +1,5 @@
 """The metrics of saved conversations, and of what a KV cache that is too small or has lost a prompt costs its requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from prometheus_client import CollectorRegistry, Counter, Gauge

@@ -1,7 +1,5 @@
 """Measure the memory, CPU time and disk space that a worker really uses. This runs at each scrape, outside the event loop."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

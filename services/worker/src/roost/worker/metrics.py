@@ -1,7 +1,5 @@
 """The worker's Prometheus metrics. To bound cardinality, only 256 models get their own label value; all further ones share `other`."""
 
-from __future__ import annotations
-
 from collections import Counter as Tally
 from collections.abc import Collection, Mapping, Sequence
 

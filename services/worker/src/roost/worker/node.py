@@ -7,8 +7,6 @@ with WorkerNode("worker-1", "127.0.0.1", 8001, "127.0.0.1", 9000) as node:
 ```
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import enum
@@ -19,7 +17,7 @@ import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 import grpc
 import structlog
@@ -40,8 +38,6 @@ START_TIMEOUT_S = 30.0  # startup opens 2 ports and probes the GPU, which can ta
 STOP_MARGIN_S = 15.0  # added to the drain timeout, for the final report and for closing models
 LOAD_MARGIN_S = 5.0  # added to the load timeout, so that the load's own error arrives first
 SCHEDULE_TIMEOUT_S = 5.0  # a decision takes microseconds; the rest allows for a restarting coordinator
-
-T = TypeVar("T")
 
 
 class Action(enum.StrEnum):
@@ -217,7 +213,7 @@ class _WorkerThread:
     def running(self) -> RunningWorker:
         return self._started.result(0)
 
-    def call(self, work: Coroutine[None, None, T], timeout_s: float, is_paused: Callable[[], bool] = lambda: False) -> T:
+    def call[T](self, work: Coroutine[None, None, T], timeout_s: float, is_paused: Callable[[], bool] = lambda: False) -> T:
         """Run the coroutine `work` on the worker's event loop, and block until it returns its result.
 
         Raises WorkerUnreachable after `timeout_s` or if the worker has exited. The callback `is_paused` is polled during the wait, and

@@ -4,8 +4,6 @@ The hooks run before each request of an httpx client. A name that resolves diffe
 must still present a certificate for that name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

@@ -1,7 +1,5 @@
 """The worker's settings, read once at startup from flags and `ROOST_WORKER_*` environment variables."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

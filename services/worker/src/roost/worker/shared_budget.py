@@ -1,7 +1,5 @@
 """Read the memory setting `shared[:SIZE][@FOLDER]`, with which the workers of one machine share a budget of RAM."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """asyncio helpers: a task group that unwraps single exceptions, and cancellation by event or timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Timeouts that stretch on an overloaded machine, so that a lack of CPU is not taken for a fault."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable

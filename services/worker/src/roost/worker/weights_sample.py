@@ -3,8 +3,6 @@
 The sample is the header, and the middle of every tensor. Training, merging and quantizing change whole tensors, so they all show in it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

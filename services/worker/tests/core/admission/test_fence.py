@@ -1,7 +1,5 @@
 """Fencing: at most one attempt of a generation runs at a time."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The adaptive eviction policy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """The model cache as a pure core: events in, effects out."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity

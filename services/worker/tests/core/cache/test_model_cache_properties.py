@@ -1,7 +1,5 @@
 """For any event order: the budget holds, models in use are not evicted, loads are deduplicated, and no request is lost."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import settings

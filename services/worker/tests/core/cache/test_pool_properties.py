@@ -1,7 +1,5 @@
 """For seeded random events on a worker with GPUs: no pool is ever over budget, and no request starves."""
 
-from __future__ import annotations
-
 import pytest
 from pool_driver import GPU_BYTES, HOST_BYTES, NAMES, QUEUE, SLOTS, TENANTS, PoolDriver, seeds
 

@@ -1,7 +1,5 @@
 """Cost-aware choice of eviction victims."""
 
-from __future__ import annotations
-
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Close
 from roost.worker.core.cache.victims import CostAware

@@ -1,7 +1,5 @@
 """Worker epochs in virtual time, when the wall clock is set back or two running workers share a name."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

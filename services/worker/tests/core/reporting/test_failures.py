@@ -1,7 +1,5 @@
 """Per-model failures in the worker's report."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

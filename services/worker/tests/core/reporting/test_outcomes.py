@@ -1,7 +1,5 @@
 """Request outcomes are buffered until a coordinator has certainly received them."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

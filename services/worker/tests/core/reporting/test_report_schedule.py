@@ -1,7 +1,5 @@
 """Report pacing and reconnect backoff."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The list of models that a worker reports is cached by entry, and built while the catalogue may change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec

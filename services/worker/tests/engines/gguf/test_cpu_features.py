@@ -1,7 +1,5 @@
 """The CPU features in an engine fingerprint."""
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The llama-server engine beyond the shared suite: its process, its listener, and resuming from token ids."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Embeddings, reranking, vision and chat templates on the real llama.cpp server, with tiny random models."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Loading a GGUF model, and what becomes of its process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

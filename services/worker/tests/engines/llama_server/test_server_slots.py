@@ -1,7 +1,5 @@
 """Moving a running generation's KV cache to another server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from engine_subjects import events_of, llama_server_engine, llama_server_spec, needs_xllamacpp, text_in

@@ -1,7 +1,5 @@
 """The openai engine against a stub of a failing server, through both RPCs. The shared suite runs against a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

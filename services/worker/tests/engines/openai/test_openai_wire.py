@@ -1,7 +1,5 @@
 """Parsing the response variants of OpenAI-compatible servers."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

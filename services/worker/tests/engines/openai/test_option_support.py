@@ -1,7 +1,5 @@
 """Requests to servers that reject an option."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions

@@ -1,7 +1,5 @@
 """Tool calls, in each format that servers stream."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

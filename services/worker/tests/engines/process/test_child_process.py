@@ -1,7 +1,5 @@
 """Observing a child process from its parent."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """Frames between a worker and its model child."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The privileges and secrets that a model's process inherits from its worker, as the kernel reports them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

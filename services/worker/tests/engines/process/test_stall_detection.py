@@ -1,7 +1,5 @@
 """Detecting a stalled process."""
 
-from __future__ import annotations
-
 from roost.worker.engines.process.stall_detection import CHECK_S, StallDetector
 
 TIMEOUT_S = 4 * CHECK_S

@@ -1,7 +1,5 @@
 """Which servers are reached through which proxy."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.worker.engines.upstream.proxies import is_local_host, matches_no_proxy, proxy_from_environment, proxy_to

@@ -1,7 +1,5 @@
 """The adaptive TTFT timeout for a model server."""
 
-from __future__ import annotations
-
 import pytest
 
 from roost.flow.config import SILENCE_S

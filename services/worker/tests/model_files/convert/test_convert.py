@@ -1,7 +1,5 @@
 """Converting published models to GGUF: the output matches the original model, and unsupported models are rejected."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Verified, resumable model downloads, tested against a stub of the hub."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from pathlib import Path

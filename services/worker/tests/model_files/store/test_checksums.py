@@ -1,7 +1,5 @@
 """Large files are hashed once."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """GGUF file sources. A partly written file is never used as a model."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

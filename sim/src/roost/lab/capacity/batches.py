@@ -3,8 +3,6 @@
 Records name no conversation. A request is taken to continue the earlier one whose length its `cached_tokens` match.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Describe a change to a cluster, and replay a history with it. No IO."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -1,11 +1,9 @@
 """`roost capacity`: replay the cluster's own requests in the simulator, with and without changes."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -17,9 +15,9 @@ from roost.cli.subcommands.records import Since, Until, filter_of, seconds_text
 from roost.client.records import csv_text
 from roost.cluster.errors import InvalidField
 from roost.v1.records_pb2 import RecordedRequest, RecordFilter
-
-if TYPE_CHECKING:
-    from roost.lab.capacity.history import History, Outcome
+lazy from roost.lab.capacity.changes import ClusterChange, parse_change, replay, usual_changes
+lazy from roost.lab.capacity.history import History, Outcome, history_of  # would slow down --help
+lazy from roost.lab.capacity.plot import draw  # needs the extra `sim`
 
 MAX_REQUESTS: Final = 1_000_000  # they take about 1 GB, and minutes for each change
 PLOT_SUFFIXES: Final = (".png", ".svg", ".pdf")
@@ -69,8 +67,6 @@ def capacity(
                 return
             events = [event async for event in client.records.model_events(RecordFilter(since=chosen.since))]
             state = await client.state()
-        from roost.lab.capacity.history import history_of  # noqa: PLC0415 - would slow down --help
-
         _compare(history_of(requests, events, state, time.time()), changes or [], plot, as_json=as_json)
 
     run(main, as_json=as_json)
@@ -86,8 +82,6 @@ def _export(requests: list[RecordedRequest], path: Path) -> None:
 
 
 def _compare(history: History, texts: list[str], plot: Path | None, *, as_json: bool) -> None:
-    from roost.lab.capacity.changes import ClusterChange, parse_change, replay, usual_changes  # noqa: PLC0415
-
     changes = [ClusterChange("simulated, unchanged"), *([parse_change(text, history) for text in texts] or usual_changes(history))]
     rows, began = [("what happened", history.real)], time.monotonic()
     print_stderr(f"Replaying {len(history.asks):,} requests for {len(history.specs)} models on {len(history.workers)} workers.")
@@ -107,8 +101,6 @@ def _compare(history: History, texts: list[str], plot: Path | None, *, as_json: 
             shown.add_row(name, f"{each.requests:,}", *waits, f"{each.rejected:,}", f"{each.loads:,}")
         console_for_stdout().print(shown, *notes, sep="\n")
     if plot is not None:
-        from roost.lab.capacity.plot import draw  # noqa: PLC0415 - needs the extra `sim`
-
         draw(rows, plot)
 
 

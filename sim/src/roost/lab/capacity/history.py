@@ -1,7 +1,5 @@
 """Turn a cluster's records and present state into the inputs of a simulation. No IO."""
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Draw the waits, rejections and loads of several variants of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

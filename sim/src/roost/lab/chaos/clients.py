@@ -1,7 +1,5 @@
 """Closed-loop clients that check every token against the expected output."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import dataclass, field

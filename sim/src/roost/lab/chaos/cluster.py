@@ -1,7 +1,5 @@
 """Set up a chaos scenario's cluster: process command lines, helper processes, model files and disk."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

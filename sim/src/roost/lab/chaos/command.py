@@ -1,7 +1,5 @@
 """`roost chaos`: inject faults into a local cluster under load and report the effect on clients."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Annotated

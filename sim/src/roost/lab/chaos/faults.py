@@ -1,7 +1,5 @@
 """Apply scheduled faults to a local cluster's processes, network and files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

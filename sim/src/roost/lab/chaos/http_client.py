@@ -1,7 +1,5 @@
 """Send a chaos trial's requests through a gateway's OpenAI API, as a plain HTTP client that never retries."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncGenerator
 

@@ -1,7 +1,5 @@
 """Find the leading coordinator and the etcd leader, and measure how long there was no leader."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Network faults: dropped packets, garbage bytes and misbehaving clients."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Run a chaos scenario's trials: start a cluster, apply load, inject faults and measure the effect on clients."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

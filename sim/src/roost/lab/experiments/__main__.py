@@ -1,7 +1,5 @@
 """Entry point that `roost experiment` execs: `python -m roost.lab.experiments`."""
 
-from __future__ import annotations
-
 import typer
 
 from roost.lab.experiments.command import experiment

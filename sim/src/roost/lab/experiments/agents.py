@@ -1,7 +1,5 @@
 """The part of experiments 1 and 3 that replays traced coding agents on simulated batching servers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache

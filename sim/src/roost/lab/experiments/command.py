@@ -1,7 +1,5 @@
 """`roost experiment`: run experiments, write their reports and print their conclusions."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import json

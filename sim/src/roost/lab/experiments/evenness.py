@@ -1,7 +1,5 @@
 """Experiment 3, evenness: how evenly do a central coordinator and gossip sidecars each balance load across workers?"""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean, pstdev, pvariance
 

@@ -1,7 +1,5 @@
 """Experiment 2, fault tolerance: what do clients see when the coordinator, a worker or a gossip node dies?"""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The rules decide how long to keep an idle model loaded, which model to evict, and how many replicas to run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean, geometric_mean
 from typing import Final

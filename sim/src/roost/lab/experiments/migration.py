@@ -3,8 +3,6 @@
 The request can wait for memory, load its model on a slower worker, or have the running generations migrated away.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

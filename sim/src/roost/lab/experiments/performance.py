@@ -3,8 +3,6 @@
 The experiment varies the cluster size, and how often workers report their state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

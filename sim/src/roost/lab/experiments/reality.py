@@ -3,8 +3,6 @@
 RPC delays are measured during the real run and passed to the simulator. Nothing is fitted to the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 

@@ -3,8 +3,6 @@
 The simulator and the live runner take the same description, so that their results are comparable.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

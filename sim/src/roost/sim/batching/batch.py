@@ -8,8 +8,6 @@
 Steps that only decode are one event, until a request ends, arrives or leaves.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

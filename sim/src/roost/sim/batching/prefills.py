@@ -1,7 +1,5 @@
 """Count the prompt tokens that servers compute, beside those of a perfect cache: one per model, unbounded, for the whole cluster."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """A server's KV cache: running requests pin their blocks, and the others are evicted least recently used first."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The speeds and sizes of a simulated batching server."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

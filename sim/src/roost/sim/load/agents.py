@@ -4,8 +4,6 @@ The defaults follow TraceLab's 357,161 steps of Claude Code and Codex (arXiv 260
 0.3 s and a median human pause of 86 s. The shapes of the distributions are assumptions.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """When simulated requests arrive: at random times (open loop), or after each client's previous response (closed loop)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 All simulated clients share one list of schedulers, one set of observed service times and one cache of known workers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Random distributions: of service, load and think times, of gaps between arrivals, and of the model that a request is for."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Sequence

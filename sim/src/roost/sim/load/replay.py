@@ -1,7 +1,5 @@
 """Feed a trace with prefixes to the simulated clients: requests at their recorded times, or conversations in a closed loop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final

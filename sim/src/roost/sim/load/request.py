@@ -1,7 +1,5 @@
 """The mutable state of one simulated request."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Feed requests to the simulated clients, in an open loop, a closed loop or as agents' tasks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The interfaces of a simulated control plane. Scheduling results arrive by callback, because requests may be queued."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from roost.cluster.errors import RoostError

@@ -1,7 +1,5 @@
 """The simulated central control plane: one coordinator that receives every worker's reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

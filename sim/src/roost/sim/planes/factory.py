@@ -1,7 +1,5 @@
 """Build the control plane that a simulation selects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 

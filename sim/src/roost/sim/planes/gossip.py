@@ -5,8 +5,6 @@ Larger ones delay each update by a random time instead (`roost.sim.planes.stalen
 them) track the cluster state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial

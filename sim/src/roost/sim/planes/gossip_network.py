@@ -3,8 +3,6 @@
 Datagrams take 0.2 to 2 ms, and stream messages take twice that. After each input to a node, its output is collected and scheduled.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace

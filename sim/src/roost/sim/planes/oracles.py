@@ -6,8 +6,6 @@
 - `news`: each receives every worker's full reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """How a simulated scheduler learns worker state: from report streams as real workers send them, or from snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Run one real scheduler (`roost.placement.decider`) in virtual time: pass it requests and events, and carry out its actions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Small clusters run the real gossip protocol. Its cost grows with n², so large c
 `roost.sim.planes.staleness` lists the limits of that approximation. Either way, updates are applied only when the scheduler needs them.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Sequence

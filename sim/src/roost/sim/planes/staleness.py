@@ -8,8 +8,6 @@ or extrapolated in the logarithm of the size.
 The model leaves out correlation between receivers' delays, and the bandwidth budget, which slows rounds at many hundreds of members.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

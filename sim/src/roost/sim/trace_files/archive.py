@@ -1,7 +1,5 @@
 """Read the JSON files of a folder, or of a tar archive without unpacking it to disk."""
 
-from __future__ import annotations
-
 import json
 import lzma
 import tarfile

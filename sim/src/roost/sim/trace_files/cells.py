@@ -4,13 +4,13 @@ Some cells have two meanings, such as 1,234 and 01/02/2024. The file's other cel
 Every parser raises ValueError.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable
 from datetime import UTC, date, datetime
 from typing import Final
+
+lazy from dateutil import parser as date_parser  # only the `sim` extra has it; `roost.sim` imports without
 
 from roost.cluster.names import MAX_MODEL_NAME
 
@@ -131,8 +131,6 @@ class Locale:
         return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() + (float(f"0.{fraction[1]}") if fraction else 0.0)
 
     def _local_timestamp(self, text: str) -> datetime:
-        from dateutil import parser as date_parser  # noqa: PLC0415 - only the `sim` extra has it; `roost.sim` imports without
-
         year_last = _YEAR_LAST.match(text)
         try:
             moment = date_parser.parse(text, default=_UNSET, dayfirst=bool(year_last and self._day_first), tzinfos=_zone)

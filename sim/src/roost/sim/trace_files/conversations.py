@@ -1,7 +1,5 @@
 """Parse an agent's conversation in the format of kv-cache-tester's Claude Code traces."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from typing import Final
 

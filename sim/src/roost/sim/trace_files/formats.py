@@ -1,14 +1,12 @@
 """The supported trace formats, recognised by their columns."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from roost.sim.prefix_trace import Subagents, TracedRequest
 from roost.sim.seeds import rng_for
@@ -23,8 +21,6 @@ MINUTE_S: Final = 60.0
 PROMPT_TOKENS: Final = 200  # for formats without token counts
 OUTPUT_TOKENS: Final = 100
 SAMPLE_ROWS: Final = 10_000  # from which the file's locale is inferred
-
-T = TypeVar("T")
 
 
 class TraceRow(NamedTuple):
@@ -66,7 +62,7 @@ class _Record:
     def text(self, column: str) -> str:
         return self.cells[self.index[column]].strip()
 
-    def _parsed(self, column: str, parse: Callable[[str], T]) -> T:
+    def _parsed[T](self, column: str, parse: Callable[[str], T]) -> T:
         try:
             return parse(self.text(column))
         except ValueError as error:

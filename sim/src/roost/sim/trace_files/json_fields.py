@@ -1,20 +1,16 @@
 """Read the fields of a trace's JSON objects. Errors name the file, the line and the field."""
 
-from __future__ import annotations
-
 import io
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.sim.prefixes import BlockIds, runs_of
 from roost.sim.trace_files.cells import Locale
 from roost.sim.trace_files.table import UnreadableTrace, column_key
-
-T = TypeVar("T")
 
 MAX_BLOCKS: Final = 2**20  # of one prompt
 MAX_DOCUMENT_BYTES: Final = 2**30  # of a file that is parsed as a whole
@@ -54,7 +50,7 @@ class JsonFields:
         except ValueError:
             return None
 
-    def parsed(self, name: str, parse: Callable[[str], T]) -> T:
+    def parsed[T](self, name: str, parse: Callable[[str], T]) -> T:
         if not self.has(name):
             raise self.error(name, "is missing")
         try:

@@ -4,8 +4,6 @@ Mooncake's `timestamp` is in milliseconds, but Alibaba's Bailian traces and many
 `hash_ids` show Mooncake's own format, unless the rate speaks against it. Others must name the field `timestamp_ms` or `timestamp_s`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read a CSV file in any common compression and encoding: find the header and the separator, and skip non-data lines."""
 
-from __future__ import annotations
-
 import bz2
 import csv
 import gzip

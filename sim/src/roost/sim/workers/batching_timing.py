@@ -1,7 +1,5 @@
 """Connect simulated workers to batching servers. Each load of a model starts a server with an empty cache, which it never exports."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Make the servers on a simulated worker's GPUs start, sleep and wake one at a time, as a real worker does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

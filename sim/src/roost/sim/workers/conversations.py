@@ -1,7 +1,5 @@
 """Model where simulated conversations are cached. Every worker saves all of its conversations, and loses them when it restarts."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS

@@ -5,8 +5,6 @@ prefill starts, and decode speed changes whenever another request for the same m
 `simulated` engine to within one token's time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from random import Random

@@ -1,7 +1,5 @@
 """Inject faults into a running simulation, and sample the workers' load."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from roost.sim.event_queue import EventQueue

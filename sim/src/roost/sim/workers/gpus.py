@@ -1,7 +1,5 @@
 """Give simulated workers GPUs, and work out how much memory each model takes on them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 

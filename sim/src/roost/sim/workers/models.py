@@ -1,7 +1,5 @@
 """Build the model specs (`ModelSpec`), model speeds and worker configuration for a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Drive the growth of a simulated worker's vLLM servers that have no `size`, as a real worker's requests and polls do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

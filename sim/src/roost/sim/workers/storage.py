@@ -3,8 +3,6 @@
 Fetches do not share bandwidth, and a worker that finds no finished copy on a peer downloads the model itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ Like the runtime in `roost.worker`, this passes events to the core and carries o
 instead of tasks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

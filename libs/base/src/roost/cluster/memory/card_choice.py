@@ -5,8 +5,6 @@
 3. Then the least busy, and then the emptiest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Validate the host and per-GPU memory figures in worker reports and files, before a scheduler uses their GPU indexes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Extract from a worker's report the models in host memory and on each GPU, and GPU utilization, for status output and metrics."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from roost.cluster.memory.pools import Holding, MemoryPool

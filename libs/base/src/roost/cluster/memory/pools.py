@@ -3,8 +3,6 @@
 A model must fit the worker's total budget, the host pool, and each of the GPUs that it runs on. A worker without GPUs has no pools.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The scheduler's instructions to a worker on which models to evict first, to make room for a model that it must load."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Resolve model aliases to canonical names."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, Literal, NamedTuple, Protocol
 from unicodedata import normalize

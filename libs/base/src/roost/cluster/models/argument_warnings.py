@@ -1,7 +1,5 @@
 """Find likely mistakes in the `args` that an entry adds to a preset. They are no errors, since a wrapper may accept anything. No IO."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """What a worker has chosen for a vLLM or SGLang server whose entry leaves it open."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 # The space that a response without a limit is sure of, and that of a model which reasons.

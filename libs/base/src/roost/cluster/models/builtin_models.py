@@ -4,8 +4,6 @@ The simulated models remain available for existing clients. They are only a fall
 of the same name, it routes no request to the simulated one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from functools import cache

@@ -1,7 +1,5 @@
 """Compare two entries of one model, in the keys of models.toml."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import fields, replace
 from typing import Final, NamedTuple

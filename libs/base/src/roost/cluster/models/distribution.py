@@ -5,8 +5,6 @@ secret, or read a file other than the one that its `path:` source names. The wor
 marks the model as confined, so that its downloads, its server and each load are held to the same limits.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Container, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The names that APIs and engines have for one request field, and the test for a misspelt name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final

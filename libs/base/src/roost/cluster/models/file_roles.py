@@ -1,7 +1,5 @@
 """Tell a model from the other GGUF files that are published beside it: projectors, draft heads, importance matrices and adapters."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Mapping

@@ -7,8 +7,6 @@
 4. A model is named after its file. Models with the same file name are named by their paths, such as "unsloth/qwen/model".
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections import Counter, defaultdict

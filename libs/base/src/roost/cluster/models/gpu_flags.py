@@ -3,8 +3,6 @@
 The command is searched as text, so that flags inside `bash -c "..."` count too.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Model groups: a name for several acceptable models, in order of preference."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Choose a model's file and projector from the file list of a GGUF repository, as llama.cpp does for `-hf ORG/REPO:QUANT`."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections import defaultdict

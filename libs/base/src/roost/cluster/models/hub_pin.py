@@ -1,7 +1,5 @@
 """The revision that a source had when its model was added to a cluster, or first loaded. Every worker gets that one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 A model is known while at least one of these sources lists it. Identical worker catalogues are stored once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType

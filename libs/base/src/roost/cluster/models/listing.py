@@ -1,7 +1,5 @@
 """Decide which models a listing shows to a user. The others still answer by name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 

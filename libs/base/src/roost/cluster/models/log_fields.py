@@ -1,7 +1,5 @@
 """Name a replica in a log."""
 
-from __future__ import annotations
-
 from roost.cluster.models.replica_names import split_replica
 
 

@@ -1,7 +1,5 @@
 """Translate Ollama's options, as a request or a Modelfile has them, into the fields of OpenAI's API and llama.cpp's."""
 
-from __future__ import annotations
-
 from typing import Final
 
 # Any other option says how to load a model, which Roost plans itself, or Ollama ignores it too.

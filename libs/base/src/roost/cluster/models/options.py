@@ -1,7 +1,5 @@
 """The values that an engine's options may have in models.toml."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ An override is a model's table without a source. Under a variant's name, `reques
 belong to the model whose process it shares.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 from dataclasses import fields, replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Configured bounds on a model's replica count, with an optional schedule for the minimum."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ The first has the model's own name, so a worker with one replica of each model l
 of the whole cluster by model name.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.memory.pools import MAX_GPUS

@@ -1,7 +1,5 @@
 """Convert between the statuses of a worker's replicas and the one status that its report has for each model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 

@@ -1,13 +1,11 @@
 """The settings that a model's name applies to its requests, and a model's further names with settings of their own (variants)."""
 
-from __future__ import annotations
-
 import difflib
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.field_names import names_of
@@ -25,7 +23,6 @@ _WHOLE_NUMBERS: Final = ("top_k", "seed", "repeat_last_n", *MAX_TOKENS_FIELDS)
 SAMPLING_FIELDS: Final = frozenset({*_NUMBERS, *_WHOLE_NUMBERS})
 
 Values = Mapping[str, object]
-M = TypeVar("M")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +63,7 @@ class RequestSettings:
         """The request's fields that get a value."""
         return {*self.defaults, *self.forced}
 
-    def with_opening(self, chat: Sequence[M], role_of: Callable[[M], str], message: Callable[[str, str], M]) -> list[M]:
+    def with_opening[M](self, chat: Sequence[M], role_of: Callable[[M], str], message: Callable[[str, str], M]) -> list[M]:
         """Return a chat with the system prompt and the messages of the settings. `message` builds one from its role and text."""
         system = list(takewhile(lambda each: role_of(each) in SYSTEM_ROLES, chat))
         rest = chat[len(system) :]

@@ -1,7 +1,5 @@
 """Recognize the command lines of which a worker can run only one at a time."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Parse model sources: local GGUF files, the Hugging Face hub, URLs and remote servers."""
 
-from __future__ import annotations
-
 import hashlib
 import posixpath
 import re

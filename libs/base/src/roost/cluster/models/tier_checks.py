@@ -1,7 +1,5 @@
 """Validate the storage part of a worker's report: its models on disk or in sleep mode, and its download speeds."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.errors import InvalidField

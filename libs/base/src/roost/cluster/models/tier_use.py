@@ -1,7 +1,5 @@
 """Group a worker's models by where their weights are (downloading, sleep mode, adapter, disk), for status output and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Types that describe where a model's weights are (such as in memory, on disk or on the hub), which sets its cold start time."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from types import MappingProxyType

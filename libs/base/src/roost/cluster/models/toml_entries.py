@@ -1,7 +1,5 @@
 """Parse the table of one model, LoRA adapter or group in models.toml."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType

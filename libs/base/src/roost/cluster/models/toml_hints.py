@@ -1,7 +1,5 @@
 """Suggest fixes for common TOML mistakes, because the parser reports only a position."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 `tomllib` decides where each statement ends, so text in multi-line strings, comments and arrays is never mistaken for a header or key.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator, Mapping
 from typing import Final

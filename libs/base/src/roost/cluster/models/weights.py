@@ -4,8 +4,6 @@ The first load of a name makes a record, of which every process keeps a copy. On
 entry, or by replacing the file on a worker that had the recorded weights. Any other worker whose weights differ is left out.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import math

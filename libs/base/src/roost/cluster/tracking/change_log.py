@@ -1,7 +1,5 @@
 """Track which keys of a table changed since a given version number, so that each reader can poll for just the changes."""
 
-from __future__ import annotations
-
 MAX_NAMES = 2_048  # a reader that is further behind must rescan everything
 
 

@@ -4,8 +4,6 @@ Each recent run time is scaled to the new request's `max_tokens`. Deadline check
 sustained overload they use a higher one, so that slots go to requests that are almost sure to finish.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 Workers are kept in order of last report, so a query takes O(silent workers). Times must not decrease.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Work out from worker reports where each model's weights are: loaded, in sleep mode, on disk, or still to be downloaded."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

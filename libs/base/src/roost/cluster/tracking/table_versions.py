@@ -4,8 +4,6 @@ A small mapping is a plain dict, copied on each change; a read-only proxy would 
 base dict, and each stores only its changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, ItemsView, Iterator, Mapping, ValuesView
 from types import MappingProxyType
 

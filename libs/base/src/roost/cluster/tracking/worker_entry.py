@@ -1,7 +1,5 @@
 """The records in the scheduler's table of workers (`ClusterView`), and the rule for when a worker's report replaces an older one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Read a worker's host and per-GPU memory from its report, and work out which models could ever fit on that worker."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.errors import ModelTooLarge

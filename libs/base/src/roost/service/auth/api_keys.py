@@ -1,7 +1,5 @@
 """API keys from the cluster's database. They are valid only at gateways, so no client can get around a limit by calling a worker."""
 
-from __future__ import annotations
-
 import datetime as dt
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Write an audit log with one structured line per call that needs the operator (admin) role, including denied calls."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Read a client's bearer token from a file and attach it to every call."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

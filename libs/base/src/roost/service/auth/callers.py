@@ -1,7 +1,5 @@
 """Identify a caller by certificate or token or, if neither is configured, by source address."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

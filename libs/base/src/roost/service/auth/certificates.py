@@ -1,7 +1,5 @@
 """Read the host names in an X.509 certificate, compare them with a host, and create a self-signed certificate."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

@@ -4,8 +4,6 @@ The gateway calls the cluster with its own identity and names the operator in a 
 role `gateway`, and only for DELEGABLE_METHODS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote, unquote

@@ -4,8 +4,6 @@ Docker relays a connection to a published port, so it arrives from the network's
 That tells the host from other machines only on a port that is published on loopback, and never tells the host's accounts apart.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import sys

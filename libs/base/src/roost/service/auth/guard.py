@@ -4,8 +4,6 @@ If certificates or tokens are configured, they identify the caller. Otherwise th
 containers of a trusted network and, with `--insecure`, all callers. Others are clients, or with `--owner-only` get nothing.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Classify the Host header of a request. A web page that rebinds its DNS name to a local address still sends that name. No IO."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Final
 

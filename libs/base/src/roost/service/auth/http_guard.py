@@ -9,8 +9,6 @@
 - The token of the sign-in link makes its holder an operator.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 from wsgiref.types import WSGIEnvironment
 

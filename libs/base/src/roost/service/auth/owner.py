@@ -1,7 +1,5 @@
 """Tell whether a local TCP connection comes from the user who runs this process. The kernel knows, so that user needs no credential."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import os

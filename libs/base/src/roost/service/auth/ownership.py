@@ -4,8 +4,6 @@ The owner is the caller's tenant or, without one, its own key, token or certific
 A tenant's owner is its name. Every other owner starts with "#", which no tenant's name can have.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 

@@ -4,8 +4,6 @@ The list is a file beside the CA's certificate: authority.revoked for authority.
 had at that time, so the CA needs no record of what it has signed, and the name can get a new certificate afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """The table of which roles may call which RPC. An unlisted method is denied to all."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from types import MappingProxyType

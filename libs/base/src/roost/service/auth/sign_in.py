@@ -1,7 +1,5 @@
 """The console's sign-in link, for where the kernel cannot say whose browser is calling: in a container, or under WSL."""
 
-from __future__ import annotations
-
 import os
 import platform
 import sys

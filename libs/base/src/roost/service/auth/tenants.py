@@ -13,8 +13,6 @@ The file is TOML, with one table per tenant. `[others]` applies to unlisted tena
 For `requests_per_s`, `at_once` and `waiting`, 0 (the default) means unlimited.
 """
 
-from __future__ import annotations
-
 import re
 import time
 import tomllib

@@ -1,7 +1,5 @@
 """A bearer token that a service makes for itself: the one for Prometheus, or the one in the console's sign-in link."""
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from pathlib import Path

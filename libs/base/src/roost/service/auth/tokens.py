@@ -4,8 +4,6 @@ Each line of the file is `ROLE NAME SHA256 [TENANT]`, and `#` starts a comment. 
 enough. Valid tokens are cached until the file is reloaded, so each is hashed only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

@@ -4,8 +4,6 @@ A worker or coordinator also joins the network of the user's own containers, and
 caller may manage it, so the source address tells them from the cluster's own containers.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Check the addresses that messages carry."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

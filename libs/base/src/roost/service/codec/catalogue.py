@@ -1,7 +1,5 @@
 """Convert the models that a worker or a cluster offers to and from protobuf."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict
 from typing import Final

@@ -1,7 +1,5 @@
 """Convert the conversations in a worker's report to and from protobuf."""
 
-from __future__ import annotations
-
 from roost.cluster.conversations import MAX_REPORTED, HeldConversation, HeldConversations, changes_between, check_conversation, with_changes
 from roost.service.codec.lengths import bounded_list
 from roost.v1 import messages_pb2

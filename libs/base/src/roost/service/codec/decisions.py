@@ -1,7 +1,5 @@
 """Convert scheduling requests and decisions to and from protobuf. `*_from_wire` raises InvalidField with the proto field name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final

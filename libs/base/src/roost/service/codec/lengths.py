@@ -1,7 +1,5 @@
 """Check the length of a message's list before it is read."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

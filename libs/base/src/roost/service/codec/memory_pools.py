@@ -1,7 +1,5 @@
 """Convert workers' memory pools (host RAM and each GPU's memory) and each model's use of them to and from protobuf."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from roost.cluster.memory.pool_checks import MAX_DEVICE_NAME, MAX_POOLS, check_footprint, check_pools

@@ -5,8 +5,6 @@ the models, timings, stored models and conversations that changed. A wrong base 
 report. A catalogue that is too large for one report is split across several.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Convert what a worker has stored (model files, sleeping models, loaded adapters) and its download speeds to and from protobuf."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

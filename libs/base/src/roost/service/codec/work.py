@@ -1,7 +1,5 @@
 """Convert a model's work, speeds and typical request to and from protobuf. Decoding raises InvalidField."""
 
-from __future__ import annotations
-
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest, checked
 from roost.v1 import messages_pb2
 

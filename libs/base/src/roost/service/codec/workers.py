@@ -3,8 +3,6 @@
 `*_from_wire` checks each list's length before reading it, and raises InvalidField with the proto field name. `*_to_wire` is deterministic.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from types import MappingProxyType

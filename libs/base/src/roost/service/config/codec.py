@@ -1,7 +1,5 @@
 """Convert entries of the cluster's configuration to and from protobuf, and to JSON."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

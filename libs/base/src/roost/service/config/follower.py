@@ -3,8 +3,6 @@
 A snapshot is taken only if its database continues the one of the last snapshot: see `roost.cluster.lineage`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

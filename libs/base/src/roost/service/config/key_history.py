@@ -3,8 +3,6 @@
 That also shows that a database has been rolled back, even after new writes have taken its revision past the old one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 An upload is a folder that is named after the hash of its MANIFEST, which lists each file's name, size and SHA-256.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """Find the architectures that the installed llama.cpp supports by searching its shared library, without loading it."""
 
-from __future__ import annotations
-
 import importlib.util
 import mmap
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Name the quantization that a GGUF file states."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

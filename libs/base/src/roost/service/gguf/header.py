@@ -3,8 +3,6 @@
 Supports little-endian files of versions 2 and 3. Format: github.com/ggml-org/ggml/blob/master/docs/gguf.md.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import re

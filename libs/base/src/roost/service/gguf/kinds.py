@@ -1,7 +1,5 @@
 """Tell from a GGUF file's header what it is for."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from pathlib import Path
 from typing import Final

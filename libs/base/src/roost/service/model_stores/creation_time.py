@@ -1,7 +1,5 @@
 """Read when a file was created, which Python's `stat` gives on macOS but not on Linux."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

@@ -1,7 +1,5 @@
 """Give the GGUF files in the Hugging Face cache, llama.cpp's cache and LM Studio's folder the names that those programs show."""
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

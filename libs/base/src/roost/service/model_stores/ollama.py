@@ -4,8 +4,6 @@ Since Ollama 0.40, a name is a link in `manifests-v2`, and may lead to a list wi
 manifest in `manifests`, for older versions.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterable, Mapping

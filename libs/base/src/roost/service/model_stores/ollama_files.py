@@ -1,7 +1,5 @@
 """Recognise the files that only Ollama's own patched llama.cpp can run. Ollama converted many of its library's models in its own way."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path

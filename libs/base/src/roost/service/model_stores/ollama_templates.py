@@ -3,8 +3,6 @@
 Ollama's library restates each model's own format, so the two usually agree. Only the literal text of a TEMPLATE is compared.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

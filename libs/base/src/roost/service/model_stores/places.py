@@ -1,7 +1,5 @@
 """Say where other programs keep their models."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping

@@ -3,8 +3,6 @@
 Binding is tested in advance because gRPC gives no reason for a failure, and succeeds if any one of a host's addresses binds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ipaddress

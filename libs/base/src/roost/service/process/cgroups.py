@@ -1,7 +1,5 @@
 """Find the cgroups that limit this process, as in a container, a systemd unit or a Slurm job."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath

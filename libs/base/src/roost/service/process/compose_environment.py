@@ -3,8 +3,6 @@
 Compose cannot tell `.env` from the user's shell, whose paths and loopback addresses mean nothing in a container.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

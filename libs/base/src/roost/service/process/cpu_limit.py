@@ -1,7 +1,5 @@
 """Find how many cores this process may compute on: the physical cores of its CPU affinity, or fewer under a cgroup quota."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -1,7 +1,5 @@
 """Tell how this process was deployed, so that a message can name the step that applies there."""
 
-from __future__ import annotations
-
 import enum
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Process setup that must run before any large import."""
 
-from __future__ import annotations
-
 import gc
 import signal
 

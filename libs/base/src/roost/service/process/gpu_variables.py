@@ -1,7 +1,5 @@
 """The environment variables with which users choose and configure GPUs."""
 
-from __future__ import annotations
-
 from typing import Final
 
 GPU_PREFIXES: Final = (

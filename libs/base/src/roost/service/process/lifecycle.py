@@ -3,8 +3,6 @@
 The first SIGINT or SIGTERM starts a graceful shutdown, and the second exits immediately. SIGHUP only reloads files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures.thread  # noqa: F401 - asyncio would import it at its first use, when no file descriptor may be left
 import contextlib

@@ -1,7 +1,5 @@
 """Find how much memory this process may use: the machine's, or less under a cgroup limit (container, systemd unit, Slurm job)."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

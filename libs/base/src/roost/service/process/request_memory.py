@@ -1,7 +1,5 @@
 """Limit the total memory used by a process's queued and running requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

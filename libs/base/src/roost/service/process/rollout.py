@@ -1,7 +1,5 @@
 """Tell a stop in a rollout from any other. A pod's preStop hook, or deploy/upgrade.sh, leaves a mark in the container before SIGTERM."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Do work for each of many items on the event loop, without pausing the streams that share it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final

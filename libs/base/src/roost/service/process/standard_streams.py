@@ -1,7 +1,5 @@
 """Reopen stdin, stdout and stderr if the launcher closed them (`>&-`, cron, some supervisors)."""
 
-from __future__ import annotations
-
 import os
 import sys
 

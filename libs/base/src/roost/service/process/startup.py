@@ -1,7 +1,5 @@
 """Startup errors caused by settings, files or ports. Each prints one line and exits with code 2."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Name the periods and holders of records, and decide who may read which. No IO."""
 
-from __future__ import annotations
-
 import datetime as dt
 from functools import lru_cache
 from typing import Final

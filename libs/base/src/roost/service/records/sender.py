@@ -1,7 +1,5 @@
 """Send a gateway's or worker's records to the leading coordinator, in batches. No request waits for this."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -4,8 +4,6 @@ Processes may share a folder. Each sends the files that it finds at its start, a
 A file is deleted only once its batch is stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

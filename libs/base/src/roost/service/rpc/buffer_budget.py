@@ -1,7 +1,5 @@
 """Bound the memory of the large messages that are arriving at one server or connection, however slow their senders are."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

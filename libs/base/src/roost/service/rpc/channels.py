@@ -1,7 +1,5 @@
 """Open gRPC channels with Roost's common keepalive, message size and retry settings."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -4,8 +4,6 @@ The side that connects sends a greeting. TLS and HTTP/2 then run in their usual 
 connections that greet it with the same ticket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Start an RPC handler without creating an asyncio task. Most handlers finish without blocking, so the task's cost is avoided."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Callable, Coroutine, Generator
 from typing import Final

@@ -4,8 +4,6 @@ Envoy AI Gateway always connects to an endpoint picker by TLS and does not verif
 a self-signed one. Such a connection is unauthenticated, and the server treats it like a plaintext one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
@@ -17,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.service.rpc.dial_out import PREFIX, read_ticket
+lazy from roost.service.auth.certificates import self_signed_pem  # most processes never need the library's 10 MB
 
 FIRST_BYTE_TIMEOUT_S: Final = 20.0  # TLS and HTTP/2 clients both send first
 _TLS_HANDSHAKE: Final = b"\x16"  # the first byte of a TLS connection; an HTTP/2 connection starts with "P"
@@ -95,8 +94,6 @@ class _SocketTaker(asyncio.Protocol):
 
 @cache
 def _self_signed_context() -> ssl.SSLContext:
-    from roost.service.auth.certificates import self_signed_pem  # noqa: PLC0415 - most processes never need the library's 10 MB
-
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_alpn_protocols(["h2"])
     with tempfile.TemporaryDirectory() as folder:  # `ssl` reads keys only from files

@@ -1,21 +1,17 @@
 """Decode the messages of a request stream into domain types."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Awaitable, Callable
-from typing import TypeVar, cast
+from typing import cast
 
 from google.protobuf.message import DecodeError
 
 from roost.service.rpc.streams import Continuation, malformed_message
 
-Wire = TypeVar("Wire")
-
 
 class Incoming[T]:
     """Iterates over a stream's messages, decoded by `read`. Raises InvalidField for malformed bytes, and the errors of `read`."""
 
-    def __init__(self, wires: AsyncIterable[Wire], read: Callable[[Wire], T]) -> None:
+    def __init__[Wire](self, wires: AsyncIterable[Wire], read: Callable[[Wire], T]) -> None:
         self._next: Callable[[], Awaitable[object]] = aiter(wires).__anext__
         self._read = cast("Callable[[object], T]", read)
         self._set_handler: Callable[[Callable[[object], Continuation | None]], None] | None = getattr(wires, "set_message_handler", None)

@@ -4,8 +4,6 @@ A handler is wrapped once, on its method's first call; after that an interceptor
 responses itself, so that a handler's generator is closed as soon as the call ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import secrets
@@ -13,7 +11,7 @@ import time
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -26,8 +24,6 @@ from roost.service.rpc.streams import malformed_message
 from roost.service.telemetry.logs import Logger
 from roost.service.telemetry.metrics import GrpcMetrics
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 type Context = grpc.aio.ServicerContext[object, object]
 Behaviour = Callable[[object, Context], Awaitable[object]]
 Generating = Callable[[object, Context], AsyncGenerator[object]]
@@ -60,7 +56,7 @@ class WrappingInterceptor(grpc.aio.ServerInterceptor):
     def __init__(self) -> None:
         self._wrapped: dict[str, Handler[object, object]] = {}
 
-    async def intercept_service(
+    async def intercept_service[Request, Response](
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler[Request, Response] | None]],
         handler_call_details: grpc.HandlerCallDetails,

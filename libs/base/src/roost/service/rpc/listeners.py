@@ -1,7 +1,5 @@
 """The interface of a gRPC server implementation, and its grpcio version. The native version is in `roost.service.rpc.h2.server`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Queue a stream's outgoing messages, so that senders never wait for a slow peer."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

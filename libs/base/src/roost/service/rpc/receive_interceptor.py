@@ -1,7 +1,5 @@
 """Read a large request under the server's `ReceiveLimiter`, and show its caller meanwhile that the server is alive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Limit how many large requests are received concurrently. By default, gRPC reads every request as soon as its call starts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final

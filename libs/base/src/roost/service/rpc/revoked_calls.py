@@ -1,11 +1,10 @@
 """End the calls of revoked certificates on grpcio's server, which cannot close a single connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 
 import grpc
+lazy from cryptography import x509  # most processes never need the library's 10 MB
 
 from roost.service.auth.revocations import CHECK_S, PeerCertificate, RevokedCertificates, holders_in
 from roost.service.rpc.interceptors import Behaviour, Context, WrappingInterceptor
@@ -57,6 +56,4 @@ class RevokedCallInterceptor(WrappingInterceptor):
 
 
 def _not_before(chain: Iterable[bytes]) -> float:
-    from cryptography import x509  # noqa: PLC0415 - most processes never need the library's 10 MB
-
     return x509.load_pem_x509_certificate(next(iter(chain))).not_valid_before_utc.timestamp()

@@ -1,7 +1,5 @@
 """Build a gRPC server with Roost's common setup: size limits, health, reflection, error mapping, metrics, auth and TLS."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Build server TLS credentials that reload their PEM files when the files change."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections.abc import Callable

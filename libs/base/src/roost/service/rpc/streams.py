@@ -3,29 +3,25 @@
 Stream handlers are coroutines that take a `write` function, not generators, because several tasks may write to one stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from grpc import aio
 
 from roost.cluster.errors import InvalidField, ServerStopping
 
-T_contra = TypeVar("T_contra", contravariant=True)
-
 Continuation = Callable[[], Awaitable[None]]
 """An async function that a message handler returns if it has to wait. Most handlers return None, which saves creating a coroutine."""
 
 
-class Write(Protocol[T_contra]):
+class Write[T](Protocol):
     """Sends one response and returns once the transport accepts it, which provides backpressure. Raises PeerGone."""
 
-    def __call__(self, response: T_contra, /) -> Awaitable[None]: ...
+    def __call__(self, response: T, /) -> Awaitable[None]: ...
 
 
 class PeerGone(Exception):
@@ -36,11 +32,11 @@ class CallEnded(PeerGone, aio.InternalError):
     """The client has disconnected. Roost's own HTTP/2 server raises this; it is an `aio.InternalError` too, which grpcio would raise."""
 
 
-class ResponseWriter(Protocol[T_contra]):
+class ResponseWriter[T](Protocol):
     """The part of a gRPC call context that writes responses."""
 
     async def send_initial_metadata(self, initial_metadata: tuple[()], /) -> None: ...
-    async def write(self, message: T_contra, /) -> None: ...
+    async def write(self, message: T, /) -> None: ...
 
 
 async def open_writer[T](call: ResponseWriter[T]) -> Write[T]:

@@ -1,7 +1,5 @@
 """Find out why a TLS connection to a gRPC server fails, by repeating the handshake. gRPC itself does not report the certificate's names."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import suppress

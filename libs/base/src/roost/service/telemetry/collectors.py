@@ -4,8 +4,6 @@ prometheus_client needs a lock and about 8 calls per event; these need 1 call. T
 scrape sees an event in one series but not yet in another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 

@@ -4,8 +4,6 @@ Where callers need a credential, so do readers of /metrics. Per-tenant series ar
 monitor roles, and with the scrape token. That token grants nothing else, so it may travel in plaintext.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import selectors

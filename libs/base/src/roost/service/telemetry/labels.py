@@ -1,7 +1,5 @@
 """Bound the cardinality of metric labels whose values come from users."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final
 

@@ -4,8 +4,6 @@
 cases count in `write_errors`.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import sys

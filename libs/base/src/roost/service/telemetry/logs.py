@@ -3,8 +3,6 @@
 Every line loses the secrets of its URLs, also in a traceback.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

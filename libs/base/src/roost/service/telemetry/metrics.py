@@ -1,7 +1,5 @@
 """Metrics common to all services."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """The gauge of waiting requests. Each process counts those that wait in it, so the sum over a cluster has each request once."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Iterable

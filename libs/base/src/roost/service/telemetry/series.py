@@ -1,7 +1,5 @@
 """Lock-free counters and histograms for hot paths. The `collectors` module turns them into Prometheus samples at scrape time."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 

@@ -4,22 +4,24 @@ The 55-character `traceparent` is always propagated. Spans are created only for 
 variables set the exporter endpoint, its protocol and the sampling rate.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy import grpc  # slow to import
+lazy from opentelemetry.context import Context
+lazy from opentelemetry.exporter.otlp.proto.grpc import trace_exporter as over_grpc  # an extra
+lazy from opentelemetry.exporter.otlp.proto.http import trace_exporter as over_http
+lazy from opentelemetry.sdk.resources import Resource
+lazy from opentelemetry.sdk.trace import TracerProvider
+lazy from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+lazy from opentelemetry.trace import NonRecordingSpan, Span, SpanContext, SpanKind, StatusCode, TraceFlags, Tracer, set_span_in_context
 
 from roost.service.telemetry.logs import get_logger
-
-if TYPE_CHECKING:
-    from opentelemetry.context import Context as OtelContext
-    from opentelemetry.sdk.trace.export import SpanExporter
-    from opentelemetry.trace import Span, Tracer
 
 ENDPOINTS: Final = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
 PROTOCOLS: Final = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL")  # the first that is set applies
@@ -59,8 +61,6 @@ class OpenSpan:
 
     def end(self, problem: str = "", attributes: SpanAttributes | None = None, *, at_s: float | None = None) -> None:
         """End the span. A non-empty `problem` marks it as failed. `at_s` is Unix time in seconds, and defaults to now."""
-        from opentelemetry.trace import StatusCode  # noqa: PLC0415 - there is a span, so it is installed
-
         self._span.set_attributes(attributes or {})
         if problem:
             self._span.set_status(StatusCode.ERROR, problem)
@@ -84,8 +84,6 @@ class Spans:
         """Start a span, or return None if it is not sampled. An empty `parent` starts a new trace. The flags set the SpanKind."""
         if self._tracer is None or (parent and not self.is_sampled(parent)):
             return None
-        from opentelemetry.trace import SpanKind  # noqa: PLC0415 - there is a tracer, so it is installed
-
         began = None if at_s is None else int(at_s * _NS)
         if is_server:
             kind = SpanKind.SERVER
@@ -97,10 +95,7 @@ class Spans:
         return OpenSpan(span) if span.is_recording() else None
 
 
-def _context(parent: str) -> OtelContext:
-    from opentelemetry.context import Context  # noqa: PLC0415 - as above
-    from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, set_span_in_context  # noqa: PLC0415 - as above
-
+def _context(parent: str) -> Context:
     if not parent:
         return Context()
     parent_context = SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), is_remote=True, trace_flags=TraceFlags(TraceFlags.SAMPLED))
@@ -111,15 +106,10 @@ def _exporter() -> SpanExporter | None:
     """Create the OTLP exporter for the protocol in the environment; gRPC by default. Log a warning and return None for an unknown one."""
     protocol = next(filter(None, (os.environ.get(name, "").strip().lower() for name in PROTOCOLS)), "grpc")
     if protocol == "grpc":
-        import grpc  # noqa: PLC0415 - slow to import
-        from opentelemetry.exporter.otlp.proto.grpc import trace_exporter as over_grpc  # noqa: PLC0415 - an extra
-
         # Given no argument, this exporter raises for any compression in the environment but gzip, even for the standard's "none".
         wanted = next(filter(None, (os.environ.get(name, "").strip().lower() for name in COMPRESSIONS)), "none")
         return over_grpc.OTLPSpanExporter(compression=grpc.Compression.Gzip if wanted == "gzip" else grpc.Compression.NoCompression)
     if protocol == "http/protobuf":
-        from opentelemetry.exporter.otlp.proto.http import trace_exporter as over_http  # noqa: PLC0415 - an extra
-
         return over_http.OTLPSpanExporter()
     log.warning(
         "traces_not_exported", why=f"the protocol {protocol!r} is not supported", fix=f"set {PROTOCOLS[1]} to grpc or http/protobuf"
@@ -135,9 +125,6 @@ def export_spans(service: str) -> Iterator[Spans]:
         return
     try:
         exporter = _exporter()
-        from opentelemetry.sdk.resources import Resource  # noqa: PLC0415 - an extra
-        from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415 - an extra
-        from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415 - an extra
     except ImportError:
         log.warning("traces_not_exported", why=f"{ENDPOINTS[1]} is set, and OpenTelemetry is not installed", fix="add the extra `traces`")
         yield Spans()

@@ -1,7 +1,5 @@
 """Cache a client's gRPC channels: one per address, shared by all calls, with LRU eviction."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable

@@ -1,13 +1,11 @@
 """Call the cluster with failover: try each scheduler in turn, starting with the last that responded."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 
@@ -28,10 +26,8 @@ READ_ATTEMPT_TIMEOUT_S = 1.0  # a scheduler serves a read in milliseconds, or te
 DIAGNOSIS_S = 1.0  # time limit for diagnosing a failed connection
 WATCH_CALL_S = 300.0  # a watch call is renewed after this long
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-Unary = Callable[[grpc.aio.Channel], grpc.aio.UnaryUnaryMultiCallable[Request, Response]]
-Stream = Callable[[grpc.aio.Channel], grpc.aio.UnaryStreamMultiCallable[Request, Response]]
+type Unary[Request, Response] = Callable[[grpc.aio.Channel], grpc.aio.UnaryUnaryMultiCallable[Request, Response]]
+type Stream[Request, Response] = Callable[[grpc.aio.Channel], grpc.aio.UnaryStreamMultiCallable[Request, Response]]
 
 _TRANSPORT_CODES = frozenset({
     grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL,
@@ -138,7 +134,7 @@ class ClusterCaller:
         self._schedulers = schedulers
         self._channels = channels
 
-    async def call(
+    async def call[Request, Response](
         self,
         rpc: Unary[Request, Response],
         request: Request,
@@ -174,7 +170,7 @@ class ClusterCaller:
     def _now() -> float:
         return asyncio.get_running_loop().time()
 
-    async def _call_target(
+    async def _call_target[Request, Response](
         self,
         target: Target,
         rpc: Unary[Request, Response],
@@ -198,7 +194,9 @@ class ClusterCaller:
         self._schedulers.record_success(target, self._now())
         return response
 
-    async def stream(self, rpc: Stream[Request, Response], request: Request, *, timeout_s: float) -> AsyncGenerator[Response]:
+    async def stream[Request, Response](
+        self, rpc: Stream[Request, Response], request: Request, *, timeout_s: float
+    ) -> AsyncGenerator[Response]:
         """Yield the responses of a streaming RPC from the first scheduler that responds, for at most `timeout_s`. Raises like `call`."""
         failures: list[Failure] = []
         for target in self._schedulers.order():
@@ -220,7 +218,9 @@ class ClusterCaller:
                 return
         raise ClusterUnreachable(failures)
 
-    async def watch(self, rpc: Stream[Request, Response], request: Request, *, pause_s: float) -> AsyncGenerator[Response]:
+    async def watch[Request, Response](
+        self, rpc: Stream[Request, Response], request: Request, *, pause_s: float
+    ) -> AsyncGenerator[Response]:
         """Yield the responses of a streaming RPC, and call it again `pause_s` after each stream ends. Raises like `call`."""
         while True:
             async with aclosing(self.stream(rpc, request, timeout_s=WATCH_CALL_S)) as responses:
@@ -228,7 +228,7 @@ class ClusterCaller:
                     yield response
             await asyncio.sleep(pause_s)  # avoids a tight loop if the server ends the stream immediately
 
-    async def _stream_target(
+    async def _stream_target[Request, Response](
         self, target: Target, rpc: Stream[Request, Response], request: Request, timeout_s: float
     ) -> AsyncGenerator[Response]:
         async with self._connected(target, REACH_TIMEOUT_S) as channel:

@@ -1,7 +1,5 @@
 """A timeout for a sequence of waits whose deadline keeps moving, using a single event loop timer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import TracebackType

@@ -4,8 +4,6 @@ A gateway is dialled itself, and the worker then keeps a connection open. For an
 reach, the coordinator relays the encrypted bytes. Either way the worker is known by the name in its certificate, not by its address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

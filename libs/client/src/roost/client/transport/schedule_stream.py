@@ -3,8 +3,6 @@
 Each stream also carries the queue positions of waiting requests, once a second, and the addresses of fallback schedulers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque

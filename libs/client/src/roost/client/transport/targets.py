@@ -1,7 +1,5 @@
 """Parse scheduler addresses: those of the coordinators (central schedulers) and of the sidecars (per-worker fallback schedulers)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -4,14 +4,12 @@ A worker whose address swallows packets would cost each request seconds. So afte
 a probe in the background succeeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 import grpc
 
@@ -23,9 +21,7 @@ from roost.flow.config import REACH_TIMEOUT_S
 from roost.service.auth.callers import worker_named_in
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.tls_diagnosis import diagnose_tls
-
-if TYPE_CHECKING:
-    from roost.client.transport.dialled_workers import DialledWorkers
+lazy from roost.client.transport.dialled_workers import DialledWorkers
 
 HEAD_START_S: Final = 0.5  # of the direct connection
 SLOW_HANDSHAKE_S: Final = 1.0  # a connection that fails sooner was refused, not slow
@@ -80,8 +76,6 @@ class WorkerChannels:
         tls = self.direct.tls
         if self._dialled is None and tls is not None and tls.authority and tls.certificate and self._coordinators:
             with suppress(ImportError):  # the library alone is installed without ngh2
-                from roost.client.transport.dialled_workers import DialledWorkers  # noqa: PLC0415
-
                 self._dialled = DialledWorkers(self._coordinators, self._to_coordinators, tls)
         return self._dialled
 

@@ -9,8 +9,6 @@
 | nowhere                   | their prefill                         |
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """List the ways to make space for a model on a worker with several GPUs, as if each GPU were a worker."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

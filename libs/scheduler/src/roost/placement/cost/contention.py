@@ -7,8 +7,6 @@ processor sharing. Conversations that do not fit the replicas' caches add their 
 The same function says what another replica would gain and what one less would lose, so machines do not go back and forth.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ The more it costs to pass a worker over, the surer that must be:
 A wrong try costs little: the client asks again with the context that was exceeded, as `prompt_tokens`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.models.replica_names import worker_of

@@ -1,7 +1,5 @@
 """Estimate the cost, in seconds, of sending a request to a worker: its own wait, plus the delay that it causes other requests."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

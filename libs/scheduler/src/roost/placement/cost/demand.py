@@ -8,8 +8,6 @@ suffer from the eviction. Requests name no user, but those of one user follow ea
 a request for the model is open together with another request for it, or with a request that is queued.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from math import exp

@@ -9,8 +9,6 @@ The load time depends on the storage tier of the model's weights: a sleeping mod
 fetched from a peer or the hub. A fetch needs no memory, so it overlaps the wait for memory.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace

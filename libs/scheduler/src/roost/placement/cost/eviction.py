@@ -6,8 +6,6 @@ the worker, so a further replica's candidate is first replaced by its host, and 
 until the worker's next report, for at most CACHE_TTL_S.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 

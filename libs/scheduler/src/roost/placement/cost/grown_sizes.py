@@ -1,7 +1,5 @@
 """Predict the memory of a further replica of a model whose workers size its server."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 from typing import Final

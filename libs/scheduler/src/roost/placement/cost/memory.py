@@ -1,7 +1,5 @@
 """Estimate when a worker will have free memory for another model, given the models that are loading or in use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A device is a GPU, or a machine's CPU, which several workers may share. A model on an external server is on no device of its worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 
 from roost.cluster.memory.pools import Footprint

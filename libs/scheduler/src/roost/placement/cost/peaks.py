@@ -1,7 +1,5 @@
 """A sliding-window maximum."""
 
-from __future__ import annotations
-
 from collections import deque
 
 

@@ -3,8 +3,6 @@
 The GPUs and the models to evict are chosen by the same code (`FreeMemory`) as on the worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import islice
 from operator import itemgetter

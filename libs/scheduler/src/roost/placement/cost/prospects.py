@@ -1,7 +1,5 @@
 """Gather what is known of a request and a worker's server into the `Prospect` that `work.py` prices."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.prefix import BLOCK_BYTES, TextBytes

@@ -1,7 +1,5 @@
 """Queueing formulas for Poisson arrivals and exponential service times."""
 
-from __future__ import annotations
-
 import math
 
 MAX_UTILIZATION = 0.9  # above this utilization, `busy / (1 - busy)` is continued along its tangent to avoid the pole at 1

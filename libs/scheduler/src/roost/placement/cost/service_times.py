@@ -4,8 +4,6 @@ Completion lengths vary far more than worker speeds, so one worker's mean is mos
 mean of all models.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Predict the evictions among workers that share one machine's RAM. A load on any of them may evict the models of all."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple

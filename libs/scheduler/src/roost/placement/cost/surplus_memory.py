@@ -1,7 +1,5 @@
 """Track how much of the cluster's memory is left for extra replicas, after setting some aside for models that are not loaded yet."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from itertools import accumulate

@@ -4,8 +4,6 @@ Agents that share too little memory take turns. An interrupted agent waits for t
 reload and lost prefill. `load-deferral` weighs that against the waiting requests, as it does any other delay.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 TURN_RULE: Final = "agent-turn"

@@ -10,8 +10,6 @@
 | `reuse_s`        | later requests (gain) | a shared prefix or a session that is then on this worker   |
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest

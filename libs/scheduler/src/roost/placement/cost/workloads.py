@@ -5,8 +5,6 @@ differ from those of its kind, which is GPU or CPU. Otherwise noise would move c
 served few requests is taken to be more like the others, so that one slow request does not keep all further ones away.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Describe a scheduling decision in one human-readable sentence."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from roost.cluster.memory.pool_use import gpu_names

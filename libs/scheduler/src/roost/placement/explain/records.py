@@ -4,8 +4,6 @@ Worker states are immutable, so a record references exactly what the scheduler s
 enough for every decision. Sorting and matching happen at query time, in one pass over the records.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Measure regret: the extra delay that another scheduler's choice of worker causes, compared with this scheduler's choice."""
 
-from __future__ import annotations
-
 from roost.placement.placer import Placer
 from roost.placement.request import PlacementRequest
 

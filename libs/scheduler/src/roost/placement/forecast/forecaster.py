@@ -4,8 +4,6 @@ It tracks each model's last use, idle gaps, peak concurrency and prewarm results
 MAX_TRACKED_MODELS models are kept, in LRU order. Forecasts do not affect request placement, so replay logs omit them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ Each model has a decaying histogram with 4 bins per doubling of the gap. A slowe
 seen ones, because busy and quiet hours affect all models together.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Invariants: an action for the same worker and model starts at most once per COOL
 MAX_PER_MINUTE start per minute. With several schedulers, each acts only for the models that `owner_of` assigns to it, to avoid duplicates.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from hashlib import blake2b

@@ -7,8 +7,6 @@ It suits long requests on small models mixed with an occasional large model. Wit
 A replica is wasted if its memory is needed moments later, and slow prefill makes migration expensive.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Find destinations for migrating a model's requests: workers that have it ready, or can load it at no eviction cost."""
 
-from __future__ import annotations
-
 from roost.cluster.models.replica_names import model_of
 from roost.placement.plans.plan import PlanContext
 from roost.placement.state.candidate import Candidate

@@ -12,8 +12,6 @@ so it acts only if waiting costs `migration_margin` times as much. The assumed p
 prefill.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The interface of a plan (a scheduling rule that loads or migrates models), and the actions that it can propose."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Two scheduling rules: `prewarm` loads a model just before its next expected request, and `release` unloads an idle model."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from itertools import islice
 

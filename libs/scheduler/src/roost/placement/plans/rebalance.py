@@ -7,8 +7,6 @@ It suits long streams, where popular models hold the slots that a single-replica
 again soon, or if short requests would have freed the slots as fast.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from roost.placement.plans.destinations import slots_elsewhere

@@ -1,7 +1,5 @@
 """Look up plans (scheduling rules that load, migrate or evict models) by name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType

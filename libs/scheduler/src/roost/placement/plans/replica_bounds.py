@@ -1,7 +1,5 @@
 """Keep each model's replica count between its configured minimum and maximum (the plan `bounds`)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from roost.cluster.models.replica_names import model_of

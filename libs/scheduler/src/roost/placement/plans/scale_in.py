@@ -1,7 +1,5 @@
 """Two scheduling rules that move models off a worker: `drain` if it is draining, and `scale-in` if traffic does not need it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from roost.cluster.models.replica_names import model_of

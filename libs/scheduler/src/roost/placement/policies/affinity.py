@@ -4,8 +4,6 @@ Most model routers work this way. It never adds a second replica of a hot model.
 model that is needed next.
 """
 
-from __future__ import annotations
-
 from roost.placement.policies.expected_wait.pending_loads import PendingLoads
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest

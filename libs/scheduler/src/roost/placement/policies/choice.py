@@ -1,7 +1,5 @@
 """Types for routing policies: the queue state passed in, and the results `Choice` (use this worker) and `Deferral` (stay queued)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import field

@@ -8,8 +8,6 @@ Weaknesses: a dominant model spills along the ring, and every worker it reaches 
 1 or 2, so even light load spills. The search is slow if few workers can load the model. Slots and speed are ignored.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from hashlib import blake2b

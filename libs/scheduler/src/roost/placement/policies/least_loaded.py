@@ -3,8 +3,6 @@
 This spreads requests evenly over slots. With more models than one worker holds, it causes needless loads that evict each other.
 """
 
-from __future__ import annotations
-
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng

@@ -1,7 +1,5 @@
 """The interface of a routing policy. `choose` picks a worker without side effects; `on_placed` is called once that choice is used."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Protocol
 
 from roost.placement.policies.choice import Choice, Deferral, QueueState, unpriced_choice

@@ -4,8 +4,6 @@ It needs no scan and tolerates stale state, because schedulers with the same dat
 ln n requests above the mean. Like least-loaded, it ignores loaded models, so it does poorly with more models than one worker holds.
 """
 
-from __future__ import annotations
-
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng

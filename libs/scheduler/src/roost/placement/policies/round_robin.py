@@ -4,8 +4,6 @@ It ignores load, so it does poorly when requests or workers differ, and it loads
 so a worker that follows an ineligible one also gets that worker's turns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

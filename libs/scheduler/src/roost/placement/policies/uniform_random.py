@@ -5,8 +5,6 @@ requests on many workers: the busiest of n gets about ln n / ln ln n times its s
 model.
 """
 
-from __future__ import annotations
-
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng

@@ -7,8 +7,6 @@ Weaknesses: a hot model queues 100 deep before it gets another replica. The scor
 unloaded model makes every idle worker load it.
 """
 
-from __future__ import annotations
-
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng

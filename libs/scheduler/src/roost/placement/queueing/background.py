@@ -8,8 +8,6 @@ A queue is tried when a worker reports that has its model, or whose spare memory
 such as another model's turn, is also tried by a timer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

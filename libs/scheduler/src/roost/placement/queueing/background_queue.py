@@ -1,7 +1,5 @@
 """The background requests that wait for the same models. Tenants take turns, each with its begun responses first, and then by arrival."""
 
-from __future__ import annotations
-
 import math
 
 from roost.placement.queueing.fairness import NO_TENANT, TenantTurns

@@ -4,8 +4,6 @@ A request's `deadline_s` is the longest that it may wait: the client's timeout m
 admitted, because a rejection is final. It is checked again when it leaves the queue, and at the worker.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from itertools import islice

@@ -7,8 +7,6 @@ worker is retried at least every RETRY_S, or every tick if it needs a slow load.
 After a maximum wait, it is served even if that delays others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -4,8 +4,6 @@ This is start-time fair queueing (Goyal, Vin, Cheng, SIGCOMM 1996, section 2). I
 it can name the next tenant without changing state, and charge a request after it is placed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

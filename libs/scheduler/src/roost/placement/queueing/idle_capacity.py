@@ -11,8 +11,6 @@ A model keeps its memory until its queue is empty, or until another model has wa
 it returns a request for which it has no capacity, and the client queues it again.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence, Sized
 from itertools import chain

@@ -1,7 +1,5 @@
 """The scheduler's queue for one model, and the handles (tickets) of the requests in it."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from dataclasses import dataclass

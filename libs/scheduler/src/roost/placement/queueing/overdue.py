@@ -4,8 +4,6 @@
 - Behind a request, or behind another model's start, they move at once if another worker is expected to start them sooner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

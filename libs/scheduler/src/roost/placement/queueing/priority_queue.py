@@ -8,8 +8,6 @@ Invariants: no item is lost or served twice. Nothing starves: once an item reach
 ready.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

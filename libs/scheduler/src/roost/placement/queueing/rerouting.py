@@ -11,8 +11,6 @@ Only a request's first few attempts can be re-routed, so it cannot loop. Re-rout
 gossip delay.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ for every model to get a turn. With a shorter one, workers would do nothing but 
 memory gets scarcer, but always falls before the queue timeout.
 """
 
-from __future__ import annotations
-
 import math
 
 from roost.placement.cost.estimates import WaitEstimator

@@ -1,7 +1,5 @@
 """Convert model lists to and from the rows of a recording. `state_json` has the rules of the format."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import index
 from typing import Any, cast

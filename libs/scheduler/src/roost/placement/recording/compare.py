@@ -4,8 +4,6 @@ The logged worker reports do not react to the other policy's decisions, so this 
 simulator to see how a cluster would behave under the other policy.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

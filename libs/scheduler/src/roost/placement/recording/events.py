@@ -3,8 +3,6 @@
 Times are seconds on the scheduler's own clock. Entries are immutable, so they can be passed to the writer thread.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from roost.cluster.errors import RoostError

@@ -3,8 +3,6 @@
 `V1Player` replays those calls directly. `to_current_format` converts them for policy comparisons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import zip_longest

@@ -4,8 +4,6 @@ Each file starts with a snapshot of the scheduler. Snapshots omit some details, 
 It and the replay then start from exactly the same state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from roost.cluster.errors import RoostError

@@ -3,8 +3,6 @@
 Lines are delta-encoded, so the parser tracks each worker's last report, the catalogues and the queued requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Rebuild a scheduler from the header of its replay log, and repeat the logged calls on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import zip_longest

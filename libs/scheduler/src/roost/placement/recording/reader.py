@@ -1,7 +1,5 @@
 """Read a scheduler's replay log. A malformed line raises an error with its line number; a truncated last line is skipped."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable, Iterator, Sequence

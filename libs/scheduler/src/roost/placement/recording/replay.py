@@ -1,7 +1,5 @@
 """Replay a scheduler's replay log with the same policy, and check that every decision has the same worker, action and wait."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Convert requests to and from the JSON of a recording. `state_json` has the rules of the format."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, cast
 

@@ -4,8 +4,6 @@ Frequent records are stored as arrays (rows). Every key and position is explicit
 Python fields cannot change the format. Add a new column at the end of its row, with a default for older files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from operator import index
 from typing import Any, Final, cast

@@ -4,8 +4,6 @@ Worker state reports and model lists are written as changes from earlier ones in
 and in the readers, so renaming a Python field does not change the format.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from json import JSONEncoder

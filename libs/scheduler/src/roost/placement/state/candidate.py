@@ -1,7 +1,5 @@
 """The scheduler's record of a worker that can take new requests (`Candidate`), and groups of workers with the same models."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass

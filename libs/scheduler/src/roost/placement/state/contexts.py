@@ -1,7 +1,5 @@
 """Compare the contexts that workers give a model. They differ with each worker's memory, settings and server."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple

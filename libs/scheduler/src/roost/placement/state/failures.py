@@ -5,8 +5,6 @@ one request at a time until one succeeds. The entry is dropped when the worker s
 reload or a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

@@ -7,8 +7,6 @@ candidate's request count may have decreased, but not when it increased (see `Lo
 A worker's further replicas of a model have candidates too. They are in `ready_on` and `loading_on`, but in no group, and do not "join".
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet

@@ -3,8 +3,6 @@
 A new scheduler does not know the workers that have yet to reconnect. And while a sidecar restarts, no other sees its worker.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.view import ClusterView

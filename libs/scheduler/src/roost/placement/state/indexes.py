@@ -1,7 +1,5 @@
 """Find workers without scanning them all, through indexes sorted by how busy they are, or by random sampling."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from roost.placement.request import PlacementRequest

@@ -5,8 +5,6 @@ assigning a request needs no update. A lookup takes amortized O(log n), however 
 O(1) per index that contains the worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass

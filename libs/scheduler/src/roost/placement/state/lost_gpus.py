@@ -1,7 +1,5 @@
 """Skip the workers that have lost a model's GPU, while another worker has a GPU for it."""
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 
 from roost.cluster.tracking.worker_memory import has_gpu_for

@@ -1,7 +1,5 @@
 """Count a worker's free request slots and queued requests, from its last report and the requests assigned to it since."""
 
-from __future__ import annotations
-
 from roost.placement.state.candidate import Candidate
 
 SCARCE_FROM = 0.75  # requests per slot; below this, a briefly idle slot costs no throughput

@@ -4,8 +4,6 @@ This covers what workers' reports cannot: shared prefixes, the places where prom
 conversations of older workers and clients.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from typing import Final, cast

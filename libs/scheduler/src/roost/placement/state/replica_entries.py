@@ -3,8 +3,6 @@
 Such a replica looks like a worker that has only that model. It has slots, a queue and speeds, but no memory.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Index the conversations that workers report. Any scheduler builds the same index from their next reports."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from operator import attrgetter
 from typing import Final

@@ -6,8 +6,6 @@ on the same worker, and the two would evict each other.
 Invariants: each worker's `ReservationTotals` sums its open reservations; none is older than `bound_s` after `expire`; time never decreases.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Container, Iterable
 from collections.abc import Set as AbstractSet

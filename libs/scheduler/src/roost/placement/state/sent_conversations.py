@@ -1,7 +1,5 @@
 """A scheduler's own count of the conversations on a worker that reports no work, such as an older one."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

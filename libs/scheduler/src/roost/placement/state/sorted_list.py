@@ -1,16 +1,12 @@
 """Type annotations for the parts of `sortedcontainers.SortedList` that the scheduler uses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from sortedcontainers import SortedList
 
-T = TypeVar("T")
 
-
-class Ordered(Protocol[T]):
+class Ordered[T](Protocol):
     """A sorted multiset with O(log n) insertion, removal and search."""
 
     def add(self, value: T) -> None: ...

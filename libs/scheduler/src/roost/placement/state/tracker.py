@@ -3,8 +3,6 @@
 Invariants: a report is fully applied before the next request is routed. Releasing a reserved slot updates that worker's request count.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 

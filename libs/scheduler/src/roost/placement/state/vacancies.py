@@ -1,7 +1,5 @@
 """Find out whether a worker can start another replica of a model that it has already, and which number that gets."""
 
-from __future__ import annotations
-
 from roost.cluster.models.replica_names import MAX_REPLICAS_PER_WORKER, model_of, replica_name
 from roost.cluster.tracking.worker_memory import fits_unpinned, holding_of
 from roost.placement.state.candidate import Candidate

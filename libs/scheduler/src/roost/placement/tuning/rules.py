@@ -1,7 +1,5 @@
 """The placement rules, and the switches that turn them off. `bench/placement/bench_ablation.py` measures each rule."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final

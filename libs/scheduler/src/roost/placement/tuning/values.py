@@ -3,8 +3,6 @@
 Queue limits are in `SchedulerConfig`. Table sizes, cache lifetimes, poll intervals, backoffs and forecast constants are beside their code.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields

@@ -1,7 +1,5 @@
 """Convert worker commands, their results and admin API requests to and from protobuf."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The commands that a scheduler can send to a worker, and their results. `codec` has the wire format."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims

@@ -4,8 +4,6 @@ At most MAX_PENDING_COMMANDS are queued or in flight, and at most 1 per worker a
 requests are placed by the workers' reported state whether or not a command was executed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ A `CommandRouter` delivers the commands, over the coordinator's worker streams o
 the others. The final error lists the workers that failed, the reasons, and the workers that succeeded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The admin RPCs of `roost.v1.Coordinator` (load, unload, drain, ...), served by both the coordinator and the gossip sidecar."""
 
-from __future__ import annotations
-
 import grpc
 from grpc import aio
 

@@ -4,8 +4,6 @@ Every command completes exactly once: with its result, its timeout, or the end o
 command that its sender abandons is cancelled at the worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Remember what a model's change has replaced in the database, until its workers have taken it on or one of them has failed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Hold the cluster's configuration: read and write the database, and pass every change to the scheduler and the subscribers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -10,7 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final, TypeVar
+from typing import IO, Final
+
+lazy from sqlalchemy import Connection
 
 from roost.cluster.config_entries import (
     API,
@@ -45,12 +45,11 @@ from roost.service.catalogue_file import truncate_names
 from roost.service.config.key_history import key_digest
 from roost.service.telemetry.logs import get_logger
 from roost.v1.admin_pb2 import DescribeModelResponse, WorkerQuery
-
-if TYPE_CHECKING:
-    from sqlalchemy import Connection
-
-    from roost.coordinator.database.backup import Restored
-    from roost.coordinator.database.connection import Database
+lazy from roost.coordinator.database import entries, gateways  # SQLAlchemy takes 0.2 s to import
+lazy from roost.coordinator.database.backup import Restored, restore
+lazy from roost.coordinator.database.connection import Database
+lazy from roost.coordinator.database.entries import read_lineage, take_place_of
+lazy from roost.coordinator.database.gateways import remember
 
 POLL_S: Final = 0.5  # for the writes of other coordinators, and the database's return
 ALONE_POLL_S: Final = 5.0  # only for a database that is restored, or fails
@@ -60,7 +59,6 @@ DESCRIBE_S: Final = 2.0
 REMEMBER_EVERY_S: Final = 60.0
 _EMPTY: Final = Stored(Lineage(), "", {})
 
-T = TypeVar("T")
 
 log = get_logger()
 
@@ -129,8 +127,6 @@ class ClusterConfig:
     async def refresh(self) -> None:
         """Read the database if it has changed, and update `problem`. Raises NotServedHere or DatabaseUnavailable."""
         database = self.database
-        from roost.coordinator.database import entries, gateways  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
-
         async with self._accessing:
             was_leading = self._leadership.is_leading
             self._is_current &= was_leading
@@ -154,10 +150,9 @@ class ClusterConfig:
             log.info("database_available")
         self.problem = problem
 
-    async def transact(self, work: Callable[[Connection], T], *, writes: bool = False, **limit: float) -> T:
+    async def transact[T](self, work: Callable[[Connection], T], *, writes: bool = False, **limit: float) -> T:
         """Run `work` like `Database.run`, but only on the right database. Raises NotServedHere or DatabaseUnavailable."""
         database, last = self.database, self._last
-        from roost.coordinator.database.entries import read_lineage  # noqa: PLC0415
 
         def checked(connection: Connection) -> T:
             _check_continues(read_lineage(connection)[0], last)
@@ -173,8 +168,6 @@ class ClusterConfig:
     async def write(self, which: EntryId, decide: Callable[[Stored], ConfigEntry | None]) -> ConfigEntry | None:
         """Store what `decide` makes of the current entries, and return it. Raises its errors, NotServedHere or DatabaseUnavailable."""
         _ = self.database
-        from roost.coordinator.database import entries  # noqa: PLC0415
-
         async with self._accessing:
             if (witness := self.subscribers.witness_of_wrong_database()) is not None:
                 raise WrongDatabase(self.stored.lineage, witness.follows, f"the {witness.hello.role} {witness.hello.name}")
@@ -185,8 +178,6 @@ class ClusterConfig:
     async def accept(self) -> None:
         """Use the database in place of any that this coordinator or its subscribers used. Raises NotServedHere or DatabaseUnavailable."""
         database = self.database
-        from roost.coordinator.database.entries import take_place_of  # noqa: PLC0415
-
         self._revoked_again.clear()
         await database.run(partial(take_place_of, others=self._followed()), writes=True)
         await self.refresh()
@@ -194,8 +185,6 @@ class ClusterConfig:
     async def restore(self, file: IO[bytes]) -> Restored:
         """Replace the database's content with a backup, and accept it. Also raises InvalidField."""
         database = self.database
-        from roost.coordinator.database.backup import restore  # noqa: PLC0415
-
         self._revoked_again.clear()
         restored = await database.rewrite(partial(restore, file=file, in_place_of=self._followed(), known=self.stored))
         with suppress(DatabaseUnavailable):  # the restore has happened all the same
@@ -229,8 +218,6 @@ class ClusterConfig:
 
     async def _remember_gateways(self) -> None:
         """Store the connected gateways' names, for whichever coordinator leads next."""
-        from roost.coordinator.database.gateways import remember  # noqa: PLC0415
-
         while True:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.subscribers.has_new_gateway.wait(), REMEMBER_EVERY_S)

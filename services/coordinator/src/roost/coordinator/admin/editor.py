@@ -1,7 +1,5 @@
 """Carry out an operator's change of the configuration, and report what the workers and gateways made of it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

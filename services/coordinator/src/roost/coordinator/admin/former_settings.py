@@ -1,7 +1,5 @@
 """Keep the values that a model's latest changes have replaced. A change to a model that is not loaded may fail only much later."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Remember in the state folder which database a coordinator last used, so that it notices another one."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

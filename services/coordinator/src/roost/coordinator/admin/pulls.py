@@ -1,7 +1,5 @@
 """Clear the mark of an incomplete pull once its model has been loaded in another way, such as for a request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,13 +1,13 @@
 """gRPC handlers of `roost.v1.Records`, and the upkeep of the records."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final
+
+lazy from sqlalchemy import Connection
 
 from roost.cluster.errors import DatabaseUnavailable, InvalidField, NotAllowed
 from roost.cluster.lineage import Lineage
@@ -23,9 +23,10 @@ from roost.service.records.queries import MAX_LAST_USES, REPORT_RUNNING_S, restr
 from roost.service.times import DAY_S, LAST_TIME_S
 from roost.v1 import records_pb2 as wire
 from roost.v1 import records_pb2_grpc
-
-if TYPE_CHECKING:
-    from sqlalchemy import Connection
+lazy from roost.coordinator.database import entries, record_reads, record_writes  # SQLAlchemy takes 0.2 s to import
+lazy from roost.coordinator.database.record_reads import last_use, model_events, requests, usage
+lazy from roost.coordinator.database.record_writes import record_lost, record_returned, remove_old
+lazy from roost.coordinator.database.running_records import count_silent, silent_since
 
 UPKEEP_S: Final = 2.0  # also the time that a restarted worker has to send the last events of its previous run
 LOST_AFTER_S: Final = 4 * REPORT_RUNNING_S
@@ -33,8 +34,6 @@ REMOVE_EVERY_S: Final = 60.0
 REMOVE_PAUSE_S: Final = 0.05  # lets other writers in
 READ_TIMEOUT_S: Final = 60.0
 MAX_READS: Final = 2  # leaves threads for writes
-
-T = TypeVar("T")
 
 
 class RecordsServicer(records_pb2_grpc.RecordsServicer):
@@ -50,8 +49,6 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
         self._leadership.check()
         if self._config.optional_database is None:
             return wire.AddRecordsResponse()
-        from roost.coordinator.database import entries, record_reads, record_writes  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
-
         _check_batches(request)
         names = {record.model for batch in request.batches for record in (*batch.requests, *batch.running)}
         models, known = {name: self._view.resolve_alias(name) for name in names}, self._view.catalogue() if names else {}
@@ -75,14 +72,10 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
 
     async def GetUsage(self, request: wire.GetUsageRequest, context: Context) -> wire.GetUsageResponse:
         self._check(request.filter)
-        from roost.coordinator.database.record_reads import usage  # noqa: PLC0415
-
         return await self._read(partial(usage, request=request))
 
     async def ListRequests(self, request: wire.ListRequestsRequest, context: Context) -> wire.ListRequestsResponse:
         self._check(request.filter)
-        from roost.coordinator.database.record_reads import requests  # noqa: PLC0415
-
         if not request.outcome.isprintable():
             raise InvalidField("outcome", "has characters that cannot be printed")
         if not 0 <= request.min_wait_s <= LAST_TIME_S:
@@ -91,14 +84,10 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
 
     async def ListModelEvents(self, request: wire.ListModelEventsRequest, context: Context) -> wire.ListModelEventsResponse:
         self._check(request.filter)
-        from roost.coordinator.database.record_reads import model_events  # noqa: PLC0415
-
         return await self._read(partial(model_events, request=request))
 
     async def GetLastUse(self, request: wire.GetLastUseRequest, context: Context) -> wire.GetLastUseResponse:
         self._check(wire.RecordFilter())
-        from roost.coordinator.database.record_reads import last_use  # noqa: PLC0415
-
         if len(request.keys) > MAX_LAST_USES or not all(map(str.isprintable, request.keys)):
             raise InvalidField("keys", f"must be at most {MAX_LAST_USES} printable names")
         return await self._read(partial(last_use, request=request))
@@ -119,7 +108,7 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
                 raise InvalidField(field, "has characters that cannot be printed")
         chosen.model = chosen.model and self._view.resolve_alias(chosen.model)
 
-    async def _read(self, query: Callable[[Connection], T]) -> T:
+    async def _read[T](self, query: Callable[[Connection], T]) -> T:
         async with self._reads:
             return await self._config.transact(query, timeout_s=READ_TIMEOUT_S)
 
@@ -127,8 +116,6 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
         """Record what lost workers and gateways have left open, and remove old records, until cancelled."""
         if self._config.optional_database is None:
             return
-        from roost.coordinator.database.record_writes import record_lost, record_returned, remove_old  # noqa: PLC0415
-
         handled: dict[str, tuple[int, bool]] = {}
         remove_at, transact = 0.0, self._config.transact
         while True:
@@ -151,8 +138,6 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
 
     async def _count_lost_requests(self) -> None:
         """Record the running requests of gateways that have fallen silent. Raises DatabaseUnavailable."""
-        from roost.coordinator.database.running_records import count_silent, silent_since  # noqa: PLC0415
-
         now = time.time()
         if not self._leadership.is_leading or self._config.problem:
             self._reachable_since = now

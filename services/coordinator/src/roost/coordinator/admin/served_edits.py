@@ -1,7 +1,5 @@
 """Refuse an edit that would leave a served model with no worker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Final

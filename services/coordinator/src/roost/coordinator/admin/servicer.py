@@ -1,7 +1,5 @@
 """gRPC handlers of `roost.v1.Admin`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile
@@ -39,6 +37,7 @@ from roost.service.weights_ledger import WeightsLedger
 from roost.v1 import admin_pb2 as wire
 from roost.v1 import admin_pb2_grpc
 from roost.v1.records_pb2 import RecordFilter
+lazy from roost.coordinator.database.backup import back_up  # SQLAlchemy takes 0.2 s to import
 
 PAGE_BYTES: Final = 2_000_000
 LOGS_TIMEOUT_S: Final = 5.0
@@ -262,8 +261,6 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
     async def BackUp(self, request: wire.BackUpRequest, context: Context) -> None:  # type: ignore[override]
         self._check_leads()
         await self._config.refresh()  # a backup of the wrong database must not replace a good one
-        from roost.coordinator.database.backup import back_up  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
-
         with self._temporary_file() as file, suppress(PeerGone):
             await self._config.database.run(partial(back_up, file=file), timeout_s=None)
             file.seek(0)

@@ -1,7 +1,5 @@
 """The database's entries at one revision."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Send snapshots of the configuration to workers and gateways, track what each has confirmed, and ask workers questions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Decide which worker may restart a changed model next. No IO, and no state but what the workers report."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from roost.cluster.config_entries import WAITING, ModelChange

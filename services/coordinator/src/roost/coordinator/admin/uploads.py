@@ -4,8 +4,6 @@ Only an upload with an UNUSED mark is ever deleted. It has one from its arrival 
 a restore or a wrong database, which merely does not list an upload, cannot cost it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

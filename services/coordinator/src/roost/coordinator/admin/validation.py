@@ -1,7 +1,5 @@
 """Decide whether a write to the cluster's configuration is valid. No IO."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence

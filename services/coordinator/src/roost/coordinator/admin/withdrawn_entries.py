@@ -1,7 +1,5 @@
 """Remember entries of a models.toml that failed and were then undone or corrected, while other workers' copies may still have them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

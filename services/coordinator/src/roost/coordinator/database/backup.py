@@ -4,8 +4,6 @@ A backup is gzipped JSON Lines: a header with the schema's version and the datab
 an end mark. A column that an older backup lacks gets its default.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import zlib

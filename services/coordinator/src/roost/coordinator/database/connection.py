@@ -1,7 +1,5 @@
 """Open the database, and run its transactions in threads, so that no request or scheduling decision waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import threading
@@ -10,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from sqlalchemy import Connection, func, select
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
@@ -32,8 +30,6 @@ _MIGRATION_LOCK: Final = 0x526F6F7374  # any number that all coordinators share
 _LIMIT_LOCKS: Final = select(
     func.set_config("lock_timeout", f"{LOCK_TIMEOUT_S}s", True), func.set_config("idle_in_transaction_session_timeout", "60s", True)
 )
-
-T = TypeVar("T")
 
 
 class DamagedDatabase(DatabaseUnavailable):
@@ -83,7 +79,7 @@ class Database:
         found = "" if self._file is None else await asyncio.to_thread(self._file.problem)
         return found or self._failed_write
 
-    async def run(self, work: Callable[[Connection], T], *, writes: bool = False, timeout_s: float | None = TIMEOUT_S) -> T:
+    async def run[T](self, work: Callable[[Connection], T], *, writes: bool = False, timeout_s: float | None = TIMEOUT_S) -> T:
         """Run `work` in one transaction, which an exception rolls back. Raises DatabaseUnavailable."""
         job, limit = _Job(writes), asyncio.timeout(timeout_s if self._file is None else None)
         try:
@@ -102,7 +98,7 @@ class Database:
             self._failed_write = ""
         return result
 
-    async def rewrite(self, work: Callable[[Connection], T]) -> T:
+    async def rewrite[T](self, work: Callable[[Connection], T]) -> T:
         """Run a write that needs none of the present content, without a timeout. A damaged file is moved aside once it has succeeded."""
         try:
             return await self.run(work, writes=True, timeout_s=None)
@@ -116,7 +112,7 @@ class Database:
         self._failed_write = ""
         return result
 
-    def _rewrite_beside(self, file: SqliteFile, work: Callable[[Connection], T]) -> T:
+    def _rewrite_beside[T](self, file: SqliteFile, work: Callable[[Connection], T]) -> T:
         make_folder(file.path.parent, PRIVATE_FOLDER)
         with self._replacing, tempfile.TemporaryDirectory(dir=file.path.parent, prefix=".restore-") as folder, ExitStack() as alone:
             with closing(Database(str(whole := Path(folder, file.path.name)))) as fresh:
@@ -126,7 +122,7 @@ class Database:
             file.replace_with(whole)
             return result
 
-    def _run(self, work: Callable[[Connection], T], job: _Job) -> T:
+    def _run[T](self, work: Callable[[Connection], T], job: _Job) -> T:
         job.thread = threading.get_ident()
         self._jobs.add(job)
         try:
@@ -168,7 +164,7 @@ class Database:
         except OSError as error:
             raise DatabaseUnavailable(f"the database cannot be used: {error.strerror}") from error
 
-    def _transact(self, work: Callable[[Connection], T], job: _Job, *, writes: bool) -> T:
+    def _transact[T](self, work: Callable[[Connection], T], job: _Job, *, writes: bool) -> T:
         self._check_wanted(job, writes=writes)
         with self._store.engine.begin() as connection:
             if self._file is not None:

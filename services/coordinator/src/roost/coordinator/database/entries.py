@@ -1,7 +1,5 @@
 """Read and write the configuration's entries, and the database's lineage. Each function runs within a transaction."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Remember which gateways have been connected, for the next leader. Each function runs within a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from sqlalchemy import Connection, select

@@ -1,13 +1,13 @@
 """Parse the --database setting. No error quotes it, because it may have a password."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final
 
 from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError
+lazy from psycopg import ProgrammingError  # takes 0.1 s to import, and SQLite does not need it
+lazy from psycopg.conninfo import conninfo_to_dict
 
 from roost.service.process.startup import CannotStart
 
@@ -39,9 +39,6 @@ def _postgresql_url(location: str) -> URL:
 
 
 def _parse_with_libpq(location: str) -> URL:
-    from psycopg import ProgrammingError  # noqa: PLC0415 - takes 0.1 s to import, and SQLite does not need it
-    from psycopg.conninfo import conninfo_to_dict  # noqa: PLC0415
-
     try:
         fields = {name: str(value) for name, value in conninfo_to_dict(location).items()}
     except ProgrammingError, ValueError:

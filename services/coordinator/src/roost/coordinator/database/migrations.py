@@ -4,8 +4,6 @@ To change the tables, edit `schema.py` and append a step. A step only adds table
 release then keep working on the migrated database, and older backups restore without a step of their own.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The PostgreSQL side of a Database: connect with timeouts, and interrupt a thread that waits for a frozen server."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Read records and totals. Each function runs within a transaction, and raises InvalidField for an invalid request."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Store records and their totals, and remove old ones. Each function runs within a transaction."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Remember the keys that have been revoked, so that no restore brings one back. Each function runs within a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from sqlalchemy import Connection, select

@@ -4,8 +4,6 @@ A gateway reports what each running request has used so far, and the last report
 silent. The gateway may only have been cut off, so a later report or the request's own record takes that one back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import batched
 from typing import Final

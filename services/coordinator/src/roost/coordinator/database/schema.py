@@ -1,7 +1,5 @@
 """The database's tables, as the last of its migrations leaves them."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, Table, Text, false, literal_column

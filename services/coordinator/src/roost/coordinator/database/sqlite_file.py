@@ -1,7 +1,5 @@
 """The SQLite side of a Database: connect to its file, notice when that is gone, and replace it when it is damaged."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Keep the daily totals, and each key's tokens. Each function runs within a transaction."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

@@ -11,8 +11,6 @@ If its etcd account may use only the leader key, a coordinator keeps the offset 
 from the workers, as it does after etcd has lost its data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence

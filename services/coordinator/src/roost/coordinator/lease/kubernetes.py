@@ -6,8 +6,6 @@ acquire time, forced above the previous term, so it increases despite clock skew
 because the shared API server can stall.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -4,8 +4,6 @@ Leadership expires on the local monotonic clock, counted from before the lease w
 the process is paused.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

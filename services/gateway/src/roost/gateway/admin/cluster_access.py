@@ -1,7 +1,5 @@
 """Keep the gateway's API keys and tenants in step with the cluster's database."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The JSON routes for running requests and the caller's account. An operator gets all requests, and a key's holder only the key's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from roost.client import ClusterUnreachable, RoostClient

@@ -1,7 +1,5 @@
 """The JSON routes that read the records. A client's key gets only its own. docs/reference/http.md lists them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The JSON routes that manage the cluster, for the HTTP API (/admin/v1/) and for the console. docs/reference/http.md lists them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

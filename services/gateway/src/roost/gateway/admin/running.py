@@ -1,7 +1,5 @@
 """List and cancel this gateway's running requests."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

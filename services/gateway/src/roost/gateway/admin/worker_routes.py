@@ -1,7 +1,5 @@
 """The JSON routes about workers and their memory, for operators."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

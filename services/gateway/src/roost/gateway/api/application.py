@@ -1,7 +1,5 @@
 """Map each HTTP request to its handler."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Mapping, Sequence

@@ -3,8 +3,6 @@
 If the client disconnects, its request is cancelled. If the client reads slowly, backpressure slows the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, aclosing
 from typing import Final

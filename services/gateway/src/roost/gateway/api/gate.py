@@ -1,7 +1,5 @@
 """Check access for incoming HTTP requests, and abort running requests if their bearer token is revoked or the gateway stops."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Final

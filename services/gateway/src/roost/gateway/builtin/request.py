@@ -3,8 +3,6 @@
 If an unsupported field would affect the output, the request is rejected with an error that names the field.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Format a worker's gRPC generation events as an OpenAI response, streamed or not. No IO: the id and the time are arguments."""
 
-from __future__ import annotations
-
 import base64
 import json
 import struct

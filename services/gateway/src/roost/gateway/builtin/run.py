@@ -3,8 +3,6 @@
 Each entry in the response's `choices` is a separate generation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence

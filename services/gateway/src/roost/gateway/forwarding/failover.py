@@ -7,8 +7,6 @@ The first step that applies is taken:
 4. End the stream with an error.
 """
 
-from __future__ import annotations
-
 from roost.gateway.http.errors import ApiError
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import StreamFormat

@@ -1,7 +1,5 @@
 """Run a background request that is not streamed as a stream, so that a stop keeps its output, and join that stream for its client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import aclosing
 from typing import Final

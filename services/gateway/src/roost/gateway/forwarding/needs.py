@@ -1,7 +1,5 @@
 """Find what a request needs of a model besides text, so that a group can skip the models that lack it. No IO."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

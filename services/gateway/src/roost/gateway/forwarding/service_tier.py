@@ -1,7 +1,5 @@
 """Say in the response to a background request that it ran as "flex", as OpenAI's API does. No IO."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

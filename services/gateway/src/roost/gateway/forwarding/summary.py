@@ -1,7 +1,5 @@
 """Read only what scheduling and failover need from a request's body. No IO."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field

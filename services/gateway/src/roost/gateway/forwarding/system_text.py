@@ -4,8 +4,6 @@ Many templates take one system message, at the top. System text before the first
 user text where it stands: moving it to the top would change the prefix of the whole conversation each time a client adds some.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import takewhile
 from typing import Any, Final

@@ -4,8 +4,6 @@ The gateway has no tokenizer, and model servers have no common way to cut an inp
 alone, and a binary search finds the longest start of each that the server accepts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

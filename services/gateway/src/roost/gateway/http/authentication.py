@@ -1,7 +1,5 @@
 """Identify HTTP callers by bearer token (the OpenAI API key) or client certificate, and check their role."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from starlette.types import Scope

@@ -1,7 +1,5 @@
 """One HTTP request as a handler sees it, and the parts of the reply that the handler yields."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping

@@ -4,8 +4,6 @@
 requests, because those timeouts may limit the wait for one chunk rather than for the whole stream.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping

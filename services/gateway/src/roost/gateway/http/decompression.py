@@ -1,7 +1,5 @@
 """Decompress request bodies, which some HTTP clients and proxies compress. No IO."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

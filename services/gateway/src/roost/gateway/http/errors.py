@@ -1,7 +1,5 @@
 """HTTP errors: the status and code of each Roost error, and the format in which each protocol's clients expect it."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

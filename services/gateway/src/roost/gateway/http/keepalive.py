@@ -1,7 +1,5 @@
 """Build the gateway's additions to a response: SSE keep-alive comments, and headers that name the serving worker."""
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Restrict which web origins may call the HTTP API from a browser. The check applies even if the gateway listens only on localhost."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable
 from typing import Final

@@ -1,7 +1,5 @@
 """Read or create an HTTP request's id (X-Request-Id), which identifies it in every log from the client to the model server."""
 
-from __future__ import annotations
-
 import secrets
 
 from starlette.types import Scope

@@ -1,7 +1,5 @@
 """The gateway's uvicorn server: one address, no signal handlers or logging of its own, and a bounded shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

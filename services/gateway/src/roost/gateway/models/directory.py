@@ -1,7 +1,5 @@
 """Cache the cluster's model list: each model's engine, other names and abilities, and each group's models."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

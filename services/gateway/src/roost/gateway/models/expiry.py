@@ -1,7 +1,5 @@
 """Tell workers that a caller is done with a model, now or after a time: Ollama's `keep_alive`. Each worker decides whether to unload."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

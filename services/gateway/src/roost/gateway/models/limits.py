@@ -4,8 +4,6 @@ A key may use the names that it lists, the models behind those that are aliases 
 A LoRA adapter and its base are different models.
 """
 
-from __future__ import annotations
-
 from itertools import compress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Keep the model list and the recently used workers in a file, so that a gateway that restarts without a scheduler still serves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

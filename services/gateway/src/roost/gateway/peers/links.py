@@ -3,8 +3,6 @@
 A gateway dials only the schedulers of --cluster and the sidecars that they name, with the credentials of its other calls to them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

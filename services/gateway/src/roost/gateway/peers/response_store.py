@@ -6,8 +6,6 @@ Each owner, a tenant or a single caller, has its own table and limits. When all 
 Empty tables are dropped every minute.
 """
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 from collections import Counter

@@ -7,8 +7,6 @@
 A response has one holder, so a deletion is final. A gateway that stops hands its responses to the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 A coordinator admits each request of a limited tenant. While none replies, the gateway applies the limits to its own requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Estimate the tokens of a request for which the model server gave no counts. No IO."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Work out what a request has used, and where its time went, from the events of its response. No IO."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Count each key's tokens in the current day and month, and reject a key that has used its quota. No IO."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Write one record for each request, and keep the keys' totals in step with the coordinator's."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time
@@ -10,7 +8,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 from prometheus_client import CollectorRegistry, Counter
@@ -37,8 +35,6 @@ SAVED_ANSWER_S: Final = 0.2  # the same, if the gateway has started with saved t
 START_NEWS_S: Final = 0.05  # a request may just have got the slot of the one that spent the quota; its worker reports that in this time
 BACKLOG_REPORT_S: Final = 10.0  # between reports of running requests while no coordinator takes them
 MAX_REPORT_SHARE: Final = 0.25  # of the spool; the rest is kept for the records of finished requests
-
-T = TypeVar("T")
 
 
 @dataclass(eq=False, slots=True)
@@ -147,7 +143,7 @@ class RequestRecorder(RecordSender):
         if (key := self._keys.get(name)) is not None:
             self._totals.check(key, time.time())
 
-    async def unless_spent(self, identity: Caller, event: Awaitable[T]) -> T:
+    async def unless_spent[T](self, identity: Caller, event: Awaitable[T]) -> T:
         """Await the next event of a queued request. Cancel that and raise QuotaExceeded once the caller's key has used its tokens."""
         waits, wait = self._queued.setdefault(identity.name, {}), asyncio.timeout(None)
         waits[wait] = None

@@ -1,7 +1,5 @@
 """Decide whether the gateway takes a request, when its tenant may send it on, and which requests a stop ends at once."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Callable

@@ -1,7 +1,5 @@
 """Send a request to the cluster, with the gateway's timeouts and its tenant's priority, and decide how long to retry it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Keep the gateway's gauges and its reports of running requests up to date, and create the series of new models and tenants."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -6,8 +6,6 @@
 4. `reporting`: its metrics, log line and usage record.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import replace

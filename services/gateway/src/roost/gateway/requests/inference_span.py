@@ -1,7 +1,5 @@
 """Describe a model call in a span that follows OpenTelemetry's semantic conventions for generative AI. No prompt or output is recorded."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Keep one request within its API key's models and quota, which are checked on arrival and again on the way to a slot."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 

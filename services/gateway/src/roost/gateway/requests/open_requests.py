@@ -1,7 +1,5 @@
 """Track open HTTP requests and gRPC calls, so that shutdown, a revoked token or `roost cancel` can end them with an error."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from types import TracebackType

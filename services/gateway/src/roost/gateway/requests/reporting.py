@@ -1,7 +1,5 @@
 """Report each request: in metrics, traces, the request log, the usage records and the web console."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -1,7 +1,5 @@
 """A generation request, and what the gateway knows of it while it runs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextvars import ContextVar

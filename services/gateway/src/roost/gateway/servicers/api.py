@@ -1,7 +1,5 @@
 """gRPC handlers of `roost.api.v1.Inference`. Each builds a request of OpenAI's API, and reads its response."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncGenerator
 from contextlib import AbstractContextManager, aclosing

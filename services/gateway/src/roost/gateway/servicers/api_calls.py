@@ -1,7 +1,5 @@
 """Run a gRPC call as an HTTP request, so that both take one path to the model's server."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """An endpoint picker for the Gateway API Inference Extension, served as `envoy.service.ext_proc.v3.ExternalProcessor`."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator, Collection, Sequence
 from dataclasses import dataclass, field

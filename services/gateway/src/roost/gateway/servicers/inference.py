@@ -1,7 +1,5 @@
 """gRPC handlers of `roost.v1.Inference`, which schedule and run a generation in a single call."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncGenerator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """gRPC handlers of `inference.GRPCInferenceService`, for Triton and KServe clients."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator

@@ -3,8 +3,6 @@
 One default differs: the output includes the prompt only if `exclude_input_in_output` is explicitly false.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import struct

@@ -1,7 +1,5 @@
 """Serve Anthropic's Messages API: forward each request, or translate it to a chat completion if the model server lacks that API."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager

@@ -3,8 +3,6 @@
 A field that this module does not know goes to the model server unchanged. JSON schemas and tool inputs stay unparsed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Final, Literal

@@ -1,7 +1,5 @@
 """Translate an OpenAI chat completion into an Anthropic message, or into Anthropic's stream events."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Final

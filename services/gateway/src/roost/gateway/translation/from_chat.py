@@ -1,7 +1,5 @@
 """Read a chat or completion response, whole or streamed, for the Anthropic, Ollama and gRPC translations."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import aclosing

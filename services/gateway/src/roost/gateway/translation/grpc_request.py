@@ -1,7 +1,5 @@
 """Translate the requests of `roost.api.v1` into the bodies of OpenAI's API. No IO. Errors name the proto's fields."""
 
-from __future__ import annotations
-
 import base64
 import math
 import re

@@ -1,7 +1,5 @@
 """Translate OpenAI's responses, and the events of their requests, into the messages of `roost.api.v1`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

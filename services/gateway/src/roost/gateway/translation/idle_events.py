@@ -4,8 +4,6 @@ An event that comes before the model's first must open the response, with an id 
 their own opening. A stream that never waits long passes unchanged.
 """
 
-from __future__ import annotations
-
 import time
 import uuid
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Serve Ollama's API (/api/*) by translating every request into an OpenAI chat, completion or embedding request."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Read Ollama's `keep_alive`: a number of seconds, or a duration as Go or a user writes it. No IO."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Serve the routes of Ollama's API that list, describe, pull and delete models."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -3,8 +3,6 @@
 Clients require some fields that the gateway does not know, such as dates. Those have fixed values.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 A top-level field that is not listed here goes to the model server as it is.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

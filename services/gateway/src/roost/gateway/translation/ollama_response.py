@@ -1,7 +1,5 @@
 """Translate OpenAI's chat, completion and embedding responses into Ollama's. Times are Unix seconds. No IO."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

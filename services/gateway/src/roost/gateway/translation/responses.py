@@ -6,8 +6,6 @@
 3. Store the response before the client sees its end, so that the next request can refer to it.
 """
 
-from __future__ import annotations
-
 import json
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Keep conversation state for OpenAI's Responses API: inline the earlier responses that a request refers to, and store its response."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, field

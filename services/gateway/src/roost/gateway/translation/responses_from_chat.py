@@ -1,7 +1,5 @@
 """Translate a chat completion, streamed or not, into the format of OpenAI's Responses API. No IO: the id and time are arguments."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Final

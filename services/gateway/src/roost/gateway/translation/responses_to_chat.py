@@ -3,8 +3,6 @@
 Fields that are not listed here, such as `temperature` or a server's own `top_k`, are passed on for the engine to check.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Final

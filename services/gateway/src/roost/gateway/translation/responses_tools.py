@@ -9,8 +9,6 @@
 | one that OpenAI defines or runs, such as `web_search` | nothing: it is an error if there is no other tool, or `tool_choice` requires it |
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Helpers for translating the requests of other APIs, such as Anthropic's and Ollama's, into OpenAI chat requests. No IO."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

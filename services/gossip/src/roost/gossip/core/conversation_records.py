@@ -4,8 +4,6 @@ Every member receives every record, so the rates below are those of the whole cl
 is some turns old still matches, so most turns need none. Records reuse a fixed set of keys, which bounds their tombstones.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import islice
 from typing import Final, NamedTuple

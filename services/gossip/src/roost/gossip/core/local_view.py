@@ -4,8 +4,6 @@ A remote worker is LIVE only while its sidecar is alive and reports it as connec
 sidecar published it. Updates are applied lazily, when the scheduler reads worker state, so unused updates cost almost nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

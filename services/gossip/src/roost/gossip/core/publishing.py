@@ -1,7 +1,5 @@
 """Publish the local worker's slow-changing state, such as its loaded models, as gossiped key-value records."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet

@@ -3,8 +3,6 @@
 Slow-changing state, such as the loaded models, becomes key-value records. Queue depth and GPU utilization become a `Load`.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet

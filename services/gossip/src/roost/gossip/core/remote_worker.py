@@ -1,7 +1,5 @@
 """Rebuild a remote worker's state from the key-value records that its sidecar gossips. Only changed keys are decoded."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ The sidecar's queue ignores tenants, while the workers' queues are fair. So when
 and wait on a worker. Short queues stay in the sidecar, because that batches model loads and cuts the mean wait by up to a third.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace

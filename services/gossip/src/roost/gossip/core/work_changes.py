@@ -4,8 +4,6 @@ The number of running requests travels in the load record, which is cheap. The b
 which change only when one comes or goes. A short prefill would be over before its record arrived.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.work import NO_WORK, UNMEASURED_SPEEDS, ModelWork, TypicalRequest

@@ -3,8 +3,6 @@
 `SwimParameters` follow HashiCorp memberlist's LAN profile. `StateParameters` are specific to Roost. `Bounds` limit memory use.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 Address = tuple[str, int]  # an IP address and a port; a seed may have a DNS name, which the driver resolves at each attempt

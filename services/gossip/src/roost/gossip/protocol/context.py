@@ -1,7 +1,5 @@
 """The components shared by a gossip node's two layers: SWIM membership and replication of worker state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 

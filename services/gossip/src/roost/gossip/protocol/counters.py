@@ -1,7 +1,5 @@
 """Protocol event counters for metrics. Dropped packets are counted, never logged."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

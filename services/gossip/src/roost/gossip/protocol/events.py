@@ -1,7 +1,5 @@
 """The gossip state machine's outputs: events, and the UDP datagrams and TCP requests that its caller must send."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

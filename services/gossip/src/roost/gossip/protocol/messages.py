@@ -3,8 +3,6 @@
 A datagram carries a `Packet` of frames. A TCP stream carries one `StreamMessage` in each direction.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import NamedTuple

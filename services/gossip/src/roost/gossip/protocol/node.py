@@ -4,8 +4,6 @@
 node does nothing more.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 

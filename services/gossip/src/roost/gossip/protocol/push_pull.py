@@ -4,8 +4,6 @@ A remote DEAD status is merged as SUSPECT, so that a live member can refute it. 
 member is reachable.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Random helpers for the protocol. The generator is passed in, so that a run is reproducible from its seed."""
 
-from __future__ import annotations
-
 from collections.abc import MutableSequence, Sequence
 
 from roost.placement.rng import Rng

@@ -3,8 +3,6 @@
 At most `capacity` requests are pending. Each has a ("stream", request) timer, so it expires even if the IO layer never reports a result.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The gossip node's timers: a heap of deadlines, at most one per key. Cancelled and replaced entries are removed lazily."""
 
-from __future__ import annotations
-
 import heapq
 
 TimerKey = tuple[str, str | int]  # the timer's kind, and its member name or sequence number

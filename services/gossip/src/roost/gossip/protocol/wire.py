@@ -1,7 +1,5 @@
 """The codec interface, which keeps the protocol independent of how packets are encoded."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from roost.gossip.protocol.messages import Frame, Packet, StreamMessage

@@ -7,8 +7,6 @@ Numbers are sizes in bytes. The version is 1, and `cluster` is the CRC-32 of its
 With a keyring, the whole packet is encrypted. Decoders raise only Rejected, and their allocations are bounded by the input size.
 """
 
-from __future__ import annotations
-
 import zlib
 
 from roost.gossip.protocol.config import Bounds

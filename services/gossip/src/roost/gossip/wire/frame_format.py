@@ -23,8 +23,6 @@ Frames of an unknown kind are skipped, so that versions can be mixed. Integers a
 malformed frame raises Rejected and nothing else.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 import struct

@@ -12,8 +12,6 @@ previous process may already have accepted them.
 The version is 0x81, or 0x82 if the packet is addressed to one member.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct

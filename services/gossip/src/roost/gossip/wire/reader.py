@@ -1,7 +1,5 @@
 """A cursor over untrusted bytes."""
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 

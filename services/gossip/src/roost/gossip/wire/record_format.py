@@ -1,7 +1,5 @@
 """Convert the values of a sidecar's gossiped keys to and from protobuf. Decoding raises only InvalidField."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ body = message kind (1 byte) | request number (4 bytes) | fields, where a list i
 The kinds are 1 (ping), 2 (ack), 3 and 4 (full state request and response), and 5 (requested records).
 """
 
-from __future__ import annotations
-
 import struct
 
 from roost.gossip.protocol.messages import (

@@ -1,7 +1,5 @@
 """Decide whether a file is a LoRA adapter that fits a base model. No IO."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.service.gguf.header import Header

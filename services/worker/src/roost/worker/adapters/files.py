@@ -1,7 +1,5 @@
 """Find, check and hash the files of LoRA adapters. A result is kept until the adapter's or its base model's file changes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Container

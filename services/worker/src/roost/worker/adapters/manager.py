@@ -6,8 +6,6 @@
    restarts the base model and tries again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping

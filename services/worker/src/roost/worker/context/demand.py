@@ -1,7 +1,5 @@
 """Estimate how much KV cache a request needs, without a tokenizer. No IO."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from msgspec import Raw

@@ -3,8 +3,6 @@
 The patterns follow the messages of llama.cpp, vLLM, SGLang, TGI, OpenAI and Roost's simulated engine.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

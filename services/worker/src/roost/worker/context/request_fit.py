@@ -1,7 +1,5 @@
 """Tell the core what one request needs of its model's KV cache, and decide what follows a rejection for its length. No IO."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cached_property
 from typing import Final

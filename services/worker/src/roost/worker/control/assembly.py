@@ -1,7 +1,5 @@
 """Build everything that sizes, fetches and runs a worker's models. It needs neither gRPC nor a scheduler."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """`LogReader`: serve `Worker.GetLogs` from the logs of the models' processes."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 Measurements are saved in the models folder, and are valid until the model's configuration changes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each worker locks a numbered folder. A conversation is a file NAME.kv, which lla
 whole. A file without the other is ignored. The index has the checksum that each restore checks, so nothing needs to be synced.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Estimate how long saving a KV cache takes, from the worker's own saves. Times are monotonic seconds. No IO."""
 
-from __future__ import annotations
-
 from typing import Final
 
 OVERHEAD_S: Final = 0.005

@@ -1,7 +1,5 @@
 """Choose the saved conversations that make space for another, or decide that it is not saved. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The files through which KV caches pass. Freeing gigabytes takes seconds, so a file's last descriptor is closed off the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

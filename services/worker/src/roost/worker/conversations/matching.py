@@ -3,8 +3,6 @@
 A match is judged by the request's text. It is only an estimate: the server compares tokens, so a wrong match costs a prefill, never text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple

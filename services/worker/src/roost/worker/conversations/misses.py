@@ -4,8 +4,6 @@ A prompt is remembered as checksums of each of its parts, which are its messages
 the most of a new one shows what a perfect cache would have had, and where the two differ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple

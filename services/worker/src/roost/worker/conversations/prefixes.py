@@ -3,8 +3,6 @@
 Agents start several conversations with one long system prompt, often at the same time. Such a prefix is computed and saved on its own.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Learn which conversations come back for another turn, so that a caller's one-off prompts are not saved. No IO, and no text is kept."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """One saved KV cache, and the checks of its file. A file of many gigabytes is read only if something may have happened to it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

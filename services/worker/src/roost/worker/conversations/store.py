@@ -5,8 +5,6 @@ worker's process does. It has a name only while a server writes it, in a folder 
 it keeps a name there too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

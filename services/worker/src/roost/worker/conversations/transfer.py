@@ -1,7 +1,5 @@
 """Copy saved conversations between workers: fetch one for a request, and hand all to the others before a shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -8,8 +8,6 @@
 3. A conversation counts as expected while it is likely to return, until that time has passed. Reports carry the counts to the schedulers.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A model server, or a model on a GPU, batches its own requests, so it adds its `l
 the CPU slow each other down, so they share one set of slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Hold the accepted requests and load commands, and start, complete or reject them as models and slots become available."""
 
-from __future__ import annotations
-
 import itertools
 
 from roost.cluster.catalogue import Catalogue

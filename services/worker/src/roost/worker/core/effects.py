@@ -1,7 +1,5 @@
 """The actions, such as "run this request", that the worker's state machine returns for its caller to execute in order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from roost.cluster.errors import RoostError

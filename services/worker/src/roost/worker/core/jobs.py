@@ -1,7 +1,5 @@
 """The 2 kinds of work that keep a model in memory: jobs (accepted requests) and preloads (explicit load commands)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 

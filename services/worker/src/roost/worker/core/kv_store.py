@@ -1,7 +1,5 @@
 """Hold the KV caches of migrating generations until their next worker fetches them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -6,8 +6,6 @@
   it could otherwise never show that it has recovered.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

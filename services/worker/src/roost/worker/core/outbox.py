@@ -1,7 +1,5 @@
 """Collect what the parts of the worker's state machine have to tell its caller and the schedulers."""
 
-from __future__ import annotations
-
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, PromptCacheUse
 from roost.worker.core.effects import Effect
 from roost.worker.core.jobs import Job

@@ -4,8 +4,6 @@
 to compare placement policies, not as measurements of this machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Find the replica for a request or load command that names none, or one that the worker lacks. Schedulers make the real choice."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from roost.cluster.memory.pools import Holding

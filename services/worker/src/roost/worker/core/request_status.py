@@ -1,7 +1,5 @@
 """The progress of a request, sent to its caller while no tokens are flowing."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import Final

@@ -8,8 +8,6 @@ is loading or at its limit does not block other jobs.
 Background jobs have a queue of their own, and get the slots that no other job can use. Counts include them unless they say otherwise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.cluster.errors import NoCapacity

@@ -4,8 +4,6 @@ A download uses none of the memory budget and evicts no model. It continues even
 timeout does not waste it; the model is then stored but not loaded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Estimate how long each model takes to load, and to serve one request, on this worker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Smoothed service, prefill and load times per model, measured on this worker."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from dataclasses import replace

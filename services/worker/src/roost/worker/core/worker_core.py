@@ -9,8 +9,6 @@ need of a KV cache to its `resizer`. Invariants:
 - Only idle unloading, `review_turns` and the parts' `review` depend on time alone, and the caller polls for them.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """The interface that an engine implements to serve LoRA adapters on a loaded base model."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from types import MappingProxyType

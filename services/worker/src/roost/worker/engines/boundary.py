@@ -4,8 +4,6 @@ Engines run third-party code that may raise anything, and one model must not cra
 Expected errors pass through; others are logged once with their traceback and wrapped.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Protocol, TypeGuard
 

@@ -1,12 +1,7 @@
 """Interrupt a group of asyncio waits at once, without the cost of an extra task per wait."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class ScopeCancelled(Exception):
@@ -20,7 +15,7 @@ class CancelScope:
         self._waiting: set[asyncio.Timeout] = set()
         self.is_cancelled = False
 
-    async def wait(self, awaitable: Awaitable[T], timeout_s: float) -> T:
+    async def wait[T](self, awaitable: Awaitable[T], timeout_s: float) -> T:
         """Await `awaitable` and return its result. Raises ScopeCancelled, or TimeoutError after `timeout_s`."""
         scope: asyncio.Timeout | None = None
         try:

@@ -1,7 +1,5 @@
 """`EngineContext`: the worker's settings and services, which every engine's factory function receives."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ An `Engine` turns a model's configuration into a `LoadedModel`, which turns a pr
 loop. Closing a generation's async generator early frees its resources within one token.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Keep the recent output of each model's server process, for `roost logs` and for load errors. No IO."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from typing import Final

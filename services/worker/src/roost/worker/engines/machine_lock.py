@@ -1,7 +1,5 @@
 """A named lock among the workers that one user runs on one machine. The lock is released when the process that holds it exits."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Create the installed engines. Each is registered under the entry point `roost.engines`, by its name in models.toml."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pkgutil import resolve_name
 

@@ -4,8 +4,6 @@ A model's output depends on its batch shapes. Prefilling the prompt in the origi
 restores the exact state. Prefilling everything in chunks is several times faster, but occasionally changes the output.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

@@ -3,8 +3,6 @@
 What differs between forwarded HTTP requests, generations and embeddings is in their `Translation`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple

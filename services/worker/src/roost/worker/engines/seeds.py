@@ -1,7 +1,5 @@
 """Derive each token's sampling seed from the generation's seed and the token index, so that a resume needs no sampler state."""
 
-from __future__ import annotations
-
 from typing import Final
 
 UNSEEDED: Final = 2**32 - 1  # llama.cpp treats this value as "pick a random seed"

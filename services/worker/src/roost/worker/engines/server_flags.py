@@ -1,7 +1,5 @@
 """Read the arguments that an entry adds to the vLLM or SGLang preset. No IO."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

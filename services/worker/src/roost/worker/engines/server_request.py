@@ -1,7 +1,5 @@
 """What a call to a model server holds: its slot and its part of the KV cache, which it may pause or export."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, replace

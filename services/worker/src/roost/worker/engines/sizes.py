@@ -1,7 +1,5 @@
 """What an engine reports about a load: its memory before it allocates any, and the GPUs that it got."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple, Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """Make the private folder in which a model's server creates its Unix socket. Only the worker's user can enter it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

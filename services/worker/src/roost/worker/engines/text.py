@@ -1,7 +1,5 @@
 """Truncate generated text at stop strings, wherever the token boundaries fall. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final

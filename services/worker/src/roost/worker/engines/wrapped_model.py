@@ -1,7 +1,5 @@
 """The base class of loaded models that send requests through an `OpenAIModel` client and also manage its server, such as stopping it."""
 
-from __future__ import annotations
-
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
 from roost.worker.engines.interface import Events, Resume, Sampling, ServerLoad

@@ -4,8 +4,6 @@ It is sent again after each segment of a paused response, and after a rejection 
 between, it may go back to the queue: for a restart, or until other requests have freed some of the cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Answer the questions that a server's KV cache has about a running request, from the worker's core."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.service.telemetry.logs import get_logger

@@ -3,8 +3,6 @@
 This is only an optimisation: if a transfer fails, the next worker repeats the prefill.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext

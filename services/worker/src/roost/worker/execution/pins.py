@@ -1,7 +1,5 @@
 """Remember which models an operator has pinned on this worker, in a file of its state folder."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Check a model, and choose the files and LoRA adapters of its next start, before anything is evicted for it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from roost.cluster.catalogue import ModelSpec

@@ -1,7 +1,5 @@
 """Track an administrator's restart command and wait until the worker process can restart."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

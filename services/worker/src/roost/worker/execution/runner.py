@@ -1,7 +1,5 @@
 """Run requests: wait for a concurrency slot and a loaded model, stream the tokens, then release the slot and the model."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncGenerator, Callable

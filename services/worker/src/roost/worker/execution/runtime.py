@@ -1,7 +1,5 @@
 """Assemble the asyncio side of a worker, and carry out operations on it: load, unload, unpin, re-route and drain."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

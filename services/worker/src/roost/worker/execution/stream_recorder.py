@@ -1,7 +1,5 @@
 """Record what an engine sends for a request in the request's progress, the metrics and the worker's measured timings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.cluster.chat import is_plain_text

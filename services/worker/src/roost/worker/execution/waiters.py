@@ -1,7 +1,5 @@
 """Turn the decisions of the worker's state machine (run, ready, reject) into futures that requests and load commands await."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Discover AMD GPUs and read their usage from the files of Linux's amdgpu driver, which needs no ROCm library."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Write the small random model with which a GPU is checked, so that the check needs no download."""
 
-from __future__ import annotations
-
 import random
 import string
 import struct

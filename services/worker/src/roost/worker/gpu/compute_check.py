@@ -1,7 +1,5 @@
 """Check that the built-in llama.cpp computes on the GPUs as it does on the CPU. A build can list a GPU that it has no code for."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

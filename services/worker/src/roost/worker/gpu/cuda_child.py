@@ -4,8 +4,6 @@ It prints the driver's error, or nothing if there is a GPU. It exits with NO_DRI
 It takes GPU memory only with the argument OPEN_CONTEXT, which also finds a GPU that is listed but does not work.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from typing import Final

@@ -1,7 +1,5 @@
 """Types for a worker's GPUs and their measured usage, and the environment variables that restrict a process to chosen GPUs. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol

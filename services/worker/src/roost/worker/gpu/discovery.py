@@ -1,7 +1,5 @@
 """Find the GPUs that a worker may use, and whether its built-in llama.cpp can use them."""
 
-from __future__ import annotations
-
 import asyncio
 import platform
 import sys

@@ -1,7 +1,5 @@
 """Read the GPUs that the built-in llama.cpp sees, for vendors other than NVIDIA. A child process queries them, since drivers can crash."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Know which of a worker's GPUs new processes cannot open, and notice when they can again."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

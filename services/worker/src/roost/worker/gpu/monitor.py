@@ -5,8 +5,6 @@ Otherwise a model is charged the growth in GPU memory use during its load and fi
 unloaded meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Discover NVIDIA GPUs and read their usage through NVML, a library that itself takes no GPU memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

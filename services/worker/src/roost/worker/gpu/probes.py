@@ -1,7 +1,5 @@
 """Find out whether a new process can open a GPU. The processes that already have one, such as the worker's NVML, prove nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 vLLM reads the fraction as a share of the GPU's total memory. SGLang reads it as a share of what is free when it starts.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Check that each load gets the device of its recipe, plan it again if a GPU is lost, and remember what was observed."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace

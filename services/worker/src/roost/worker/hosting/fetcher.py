@@ -1,7 +1,5 @@
 """Run the model downloads that the worker's state machine (`WorkerCore`) requests, and tell it which models' files are on disk."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

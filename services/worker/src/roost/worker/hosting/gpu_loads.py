@@ -1,7 +1,5 @@
 """Start and stop models on a worker's GPUs: set each model's visible devices, measure its memory, and recover from out-of-memory errors."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 vLLM and SGLang size their KV cache from how a GPU's free memory changes while they start, so another process's change misleads them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable

@@ -1,7 +1,5 @@
 """Record each load and unload with its reason: in the log, the metrics and the cluster's records."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Load and unload models as the worker's state machine (`WorkerCore`) directs, with one asyncio task for each model's lifetime."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress

@@ -1,13 +1,10 @@
 """Put an evicted model to sleep (weights moved to host RAM) instead of stopping its server, and wake it when it is needed again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from roost.cluster.errors import EngineFailed
 from roost.cluster.models.log_fields import log_fields
@@ -19,8 +16,6 @@ from roost.worker.engines.interface import LoadedModel, Sleepable
 from roost.worker.hosting.gpu_loads import GpuLoads
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.tasks import until
-
-T = TypeVar("T")
 
 log = get_logger()
 
@@ -87,7 +82,7 @@ class ModelSleep:
         await self._gpus.wake(residency, model)
         return True
 
-    async def _attempt(self, event: str, residency: Residency, call: Callable[[], Awaitable[T]], *, is_start: bool) -> T | None:
+    async def _attempt[T](self, event: str, residency: Residency, call: Callable[[], Awaitable[T]], *, is_start: bool) -> T | None:
         try:
             async with self._turn(is_start=is_start), asyncio.timeout(self._timeout_s):
                 return await call()

@@ -7,8 +7,6 @@ A file has a header (version, held bytes, length and CRC-32 of the rest) and the
 place, so a full disk stops no load. Every later version must keep that header.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import itertools

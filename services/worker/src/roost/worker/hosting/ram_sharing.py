@@ -1,7 +1,5 @@
 """Exchange a worker's claims on its machine's RAM with the other workers there, through their ledger."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Pass what a vLLM or SGLang server says about its start on to its recipe."""
 
-from __future__ import annotations
-
 from roost.cluster.models.log_fields import log_fields
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.model_cache import ModelCache

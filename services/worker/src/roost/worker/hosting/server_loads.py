@@ -1,7 +1,5 @@
 """Learn the size of a model server's KV cache, and follow its load, where the server manages that cache by itself."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

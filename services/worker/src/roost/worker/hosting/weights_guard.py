@@ -1,7 +1,5 @@
 """Let a model serve only with the weights that its name has in the cluster. The rules are in `roost.cluster.models.weights`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

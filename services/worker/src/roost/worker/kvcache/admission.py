@@ -4,8 +4,6 @@ A high `max_tokens` costs nothing up front: the call runs to the end of the cont
 response that could not be continued after a pause is promised its space in advance.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The requests that `KvCacheManager` is given, what it asks of the saved conversations, and the effects that it returns."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The size and shape of a llama.cpp server's KV cache."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -13,8 +13,6 @@ promises together fit the cache. After each event:
 3. A request that was admitted runs once its slot has been prepared and its cells are free.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Choose a request's slot and the saved conversation to restore into it, and clear that slot."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES

@@ -1,7 +1,5 @@
 """Free the cells of a KV cache that is too full: first those of idle slots, and then those of running calls."""
 
-from __future__ import annotations
-
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.worker.kvcache.admission import Recovery
 from roost.worker.kvcache.effects import PauseCall

@@ -1,7 +1,5 @@
 """Decide whether a request fits beside those that a KV cache has admitted, and which cache would hold them all."""
 
-from __future__ import annotations
-
 from roost.worker.kvcache.admission import MIN_TOKENS, USUAL_TOKENS, Allowance, Recovery, Shortage, plan_call
 from roost.worker.kvcache.effects import CacheRequest
 from roost.worker.kvcache.slots import CacheAllocation

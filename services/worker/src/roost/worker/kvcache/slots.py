@@ -1,7 +1,5 @@
 """What `KvCacheManager` knows of each slot, and of each request that has a part of the cache."""
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The slots of one server and the requests in them: their sums, and the saves and erases that are under way."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from roost.worker.conversations.matching import EMPTY, SlotContent

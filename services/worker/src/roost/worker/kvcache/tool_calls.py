@@ -3,8 +3,6 @@
 A call that streams cannot pause, and one that is held would be lost. So the server restarts only between calls.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Download, convert and quantize model files in child processes, which can be cancelled at any time."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The progress and cancellation state of one model download or build, shared between the working thread and the caller that watches it."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -3,8 +3,6 @@
 Training, merging and quantizing change whole tensors, so they all show in a sample of each.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Find out which weights a model has on this worker, and how other workers can download the same. All methods block."""
 
-from __future__ import annotations
-
 import platform
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A change that needs a restart is WAITING until the worker begins it, and meanwhi
 until a load succeeds. If that load fails, the change has FAILED, and the working entry is in effect again.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from dataclasses import dataclass

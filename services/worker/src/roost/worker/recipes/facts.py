@@ -1,7 +1,5 @@
 """What a worker knows of a model and of its machine. These values are immutable, and are all that a recipe depends on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read the facts about a model's files. All functions block."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Say where a fitted model's memory is, for its operator. No IO."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from roost.cluster.memory.pools import Holding

@@ -1,7 +1,5 @@
 """Estimate the parts of a GGUF model's memory that llama.cpp's server can put on GPUs or keep in RAM."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

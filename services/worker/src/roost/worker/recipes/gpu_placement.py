@@ -1,7 +1,5 @@
 """Work out how many GPUs a model needs and how much memory on each, from estimates at first and from measurements later. No IO."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import suppress

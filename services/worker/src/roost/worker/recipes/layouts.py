@@ -1,7 +1,5 @@
 """Describe a worker's GPU memory, and choose how many GPUs a server other than llama.cpp takes. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -7,8 +7,6 @@
 The choice ignores the models that are loaded, because they can be evicted.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

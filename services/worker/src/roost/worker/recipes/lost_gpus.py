@@ -1,7 +1,5 @@
 """Decide what becomes of a model when its worker has lost GPUs. No IO."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.model_spec import COMMAND, ModelSpec

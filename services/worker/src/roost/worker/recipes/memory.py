@@ -4,8 +4,6 @@ The slots of llama.cpp's server share one cache if the worker admits their reque
 and a size means that of each.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from dataclasses import replace

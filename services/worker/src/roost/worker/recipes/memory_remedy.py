@@ -1,7 +1,5 @@
 """Say what would let a model fit that is too large for the worker's RAM: only the steps that apply to its set-up. No IO."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Hold each model's entry and facts, and keep its recipe current. Everything else supplies facts, or reads recipes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice

@@ -1,7 +1,5 @@
 """Describe the ways in which a model can run, as the data that the core chooses from. No IO."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from typing import Final

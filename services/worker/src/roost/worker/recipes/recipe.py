@@ -1,7 +1,5 @@
 """The one function that decides how a model runs, and the one rule that decides when a running model must restart. No IO."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from roost.cluster.memory.pools import Footprint, Holding

@@ -4,8 +4,6 @@ A recipe weighs thousands of cache sizes and placements, so it starts from the h
 for the sizes of the chosen one. If they fit the free memory, the load goes on and its recipe follows them. Otherwise it is made again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Tell the models that this worker could never load, so that listings can leave them out and users hear of them at once."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Protocol
 

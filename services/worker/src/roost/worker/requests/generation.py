@@ -1,7 +1,5 @@
 """The generation request and its response events. Validation errors use the field names of worker.proto."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass, field, fields
 

@@ -1,7 +1,5 @@
 """Split a KV cache into ExportState messages and reassemble it."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Estimate the memory that a request uses on a worker."""
 
-from __future__ import annotations
-
 from sys import getsizeof
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Apply the request settings of a model's name to a `Generate` request. `UpstreamBody` does so for a forwarded one."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any, Final

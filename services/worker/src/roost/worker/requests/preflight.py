@@ -1,7 +1,5 @@
 """Check a request and its model before admission, so that a load that is certain to fail evicts nothing and takes no slot."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Track one request's progress and the time it spends in each phase. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.cluster.worker_state import PromptCacheUse

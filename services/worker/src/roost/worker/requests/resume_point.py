@@ -1,7 +1,5 @@
 """The output that a client received before its request moved to this worker. Validation errors use the field names of worker.proto."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -5,8 +5,6 @@ and priority limit from the worker's tenants file. Their request fields are igno
 `gateway` role still works.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

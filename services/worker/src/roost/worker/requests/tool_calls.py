@@ -1,7 +1,5 @@
 """Find out, in any API and without parsing it, what a request shows of an agent's task and whether its response calls a tool. No IO."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Convert between worker.proto messages and the worker's own types."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from roost.cluster.chat import Chat, ChatMessage, check_messages

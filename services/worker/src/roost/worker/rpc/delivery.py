@@ -5,8 +5,6 @@ rejected if a later retry of the same request has arrived. One task checks the t
 costs only 2 clock reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, nullcontext

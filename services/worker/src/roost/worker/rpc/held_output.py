@@ -4,8 +4,6 @@ Text that the next attempt can continue, as after a failover, is sent as it come
 that a rerun can replace it. A request is no longer stopped once it has lost its work too often, or the worker holds too much.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """gRPC handlers of roost.v1.Worker."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 from collections.abc import AsyncIterable, Callable, Iterable

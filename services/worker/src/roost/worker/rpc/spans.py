@@ -1,7 +1,5 @@
 """Tracing spans for a generation: one overall span and a child per phase, built from the timings in its completion message."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

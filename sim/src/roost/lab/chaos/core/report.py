@@ -1,7 +1,5 @@
 """Results of `roost chaos`: each trial's measurements, whether each fault scenario passed, and the Markdown report."""
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections.abc import Sequence

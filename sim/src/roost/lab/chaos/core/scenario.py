@@ -1,7 +1,5 @@
 """Define chaos test scenarios, and choose the time and target process of each fault reproducibly from a random seed."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The catalogue of chaos scenarios."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Check received tokens against the expected output, and measure stalls and goodput."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Let a chaos test make its worker proxy or fake model server fail, stall or recover, by sending the process a Unix signal."""
 
-from __future__ import annotations
-
 import enum
 import signal
 from typing import Final

@@ -1,7 +1,5 @@
 """Run a module with a shifted wall clock: `python -m roost.lab.chaos.stand_ins.clock SECONDS MODULE ARGUMENT...`."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 import time

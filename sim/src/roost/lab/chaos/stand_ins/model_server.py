@@ -3,8 +3,6 @@
 Its output depends only on the preceding text, so any instance can resume another's generation.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

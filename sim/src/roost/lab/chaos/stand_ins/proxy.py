@@ -3,8 +3,6 @@
 On a signal, it stalls Generate streams without closing them, while the worker keeps reporting as healthy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Final

@@ -1,7 +1,5 @@
 """Write an experiment's report: Markdown, PNG plots, CSV tables and JSON numbers. The output is deterministic."""
 
-from __future__ import annotations
-
 import csv
 import json
 import math

@@ -1,7 +1,5 @@
 """Data types for an experiment's result: hypotheses with verdicts, tables and figures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 

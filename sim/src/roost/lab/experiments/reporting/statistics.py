@@ -4,8 +4,6 @@ Intervals are 95% Student's t intervals over seeds; each seed is an independent 
 same seeds, and so the same requests.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Sequence

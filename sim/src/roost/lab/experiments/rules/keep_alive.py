@@ -3,8 +3,6 @@
 Requests take no time here. The costs are idle model-seconds in memory and cold starts.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence

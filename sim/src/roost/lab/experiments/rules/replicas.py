@@ -4,8 +4,6 @@ A request that finds all replicas full adds a replica instantly. The costs are t
 last replica always stays; the module `keep_alive` evaluates when to unload that one.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator, Sequence

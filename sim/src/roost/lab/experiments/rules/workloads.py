@@ -1,7 +1,5 @@
 """Workloads for comparing keep-alive and eviction rules: recorded traces and synthetic request patterns."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial

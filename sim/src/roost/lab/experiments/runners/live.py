@@ -3,8 +3,6 @@
 Clients are coroutines in this process. In gossip mode, requests rotate over the sidecars, as those of many clients would.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

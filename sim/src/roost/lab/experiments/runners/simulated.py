@@ -1,7 +1,5 @@
 """Execute experiment runs in the simulator, singly or in parallel processes."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 from collections.abc import Callable, Hashable, Iterator, Sequence

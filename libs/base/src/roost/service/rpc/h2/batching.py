@@ -3,8 +3,6 @@
 Call `flush` before sending on the socket, ending a stream or reading a stream's queued size.
 """
 
-from __future__ import annotations
-
 import ngh2
 
 

@@ -1,7 +1,5 @@
 """Encode and decode gRPC headers and trailers: metadata, timeout and status."""
 
-from __future__ import annotations
-
 import binascii
 import re
 from collections.abc import Iterable, Mapping

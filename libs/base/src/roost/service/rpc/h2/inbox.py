@@ -4,8 +4,6 @@ The peer's window is replenished only while at most UNREAD_BYTES are unread. A l
 which limits concurrent large messages. The window then grows to WIDE_WINDOW_BYTES, so that a distant peer can send at the link's speed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Detect a dead peer: ping an idle connection, and give up if nothing arrives in time. Resume soon if it returns."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -1,7 +1,5 @@
 """gRPC message framing on an HTTP/2 stream: a compression flag, a 4-byte length, and the message."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The sizes of flow-control windows and buffers that the client and the server share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 STREAM_WINDOW_BYTES: Final = 64 * 1024  # unread bytes that a peer may send per call

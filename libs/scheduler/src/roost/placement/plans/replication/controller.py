@@ -22,8 +22,6 @@ second to evict.
 Weaknesses: it ignores that a load can slow running requests. Schedulers that see only part of the demand add replicas later.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Check whether a model needs an extra replica, and find the least busy worker with unneeded memory for it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -7,8 +7,6 @@ This suits clusters whose models only just fit. It lags if demand changes faster
 would act independently.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from itertools import islice

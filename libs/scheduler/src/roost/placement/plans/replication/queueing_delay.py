@@ -1,7 +1,5 @@
 """Accumulate, per model, the time that requests wait for a slot although the model is ready or loading somewhere."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

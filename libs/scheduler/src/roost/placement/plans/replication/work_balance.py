@@ -5,8 +5,6 @@ if that model has a place on another worker or GPU, because its next request wou
 first by name always stay, so that replacements which do not yet know of each other cannot take them all.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Workers report the conversations that they hold. The scheduler's own recent decisions (`PrefixIndex`) add what is not in a report.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from dataclasses import replace

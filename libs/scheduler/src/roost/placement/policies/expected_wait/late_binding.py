@@ -4,8 +4,6 @@ A request may wait for a free slot, for free memory, for the end of an agent's t
 a costly model load.
 """
 
-from __future__ import annotations
-
 import math
 
 from roost.cluster.models.replica_names import model_of

@@ -5,8 +5,6 @@ the models that are cheapest to evict. The least loaded workers that have the mo
 A cluster of up to FULL_SCAN_WORKERS workers is scanned completely.
 """
 
-from __future__ import annotations
-
 import math
 
 from roost.cluster.models.replica_names import worker_of

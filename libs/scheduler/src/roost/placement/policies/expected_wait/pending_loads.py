@@ -1,7 +1,5 @@
 """Track model loads that are running or just assigned, so that later requests can share them instead of starting another."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

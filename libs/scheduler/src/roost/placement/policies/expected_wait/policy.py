@@ -9,8 +9,6 @@ Weaknesses: without measurements or catalogue values it relies on defaults. Sche
 eviction costs. Worker state older than a load time may list models that were already evicted.
 """
 
-from __future__ import annotations
-
 import math
 from typing import ClassVar
 

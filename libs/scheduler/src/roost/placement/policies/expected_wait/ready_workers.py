@@ -3,8 +3,6 @@
 A worker is re-sorted at once only if its wait may have dropped. Assigning it a request can only raise the wait, so that needs no update.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

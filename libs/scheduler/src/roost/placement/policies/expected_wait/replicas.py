@@ -7,8 +7,6 @@ Among many replicas, a turn whose cache saves more than it would wait, compute a
 those that have most of its prompt too.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final

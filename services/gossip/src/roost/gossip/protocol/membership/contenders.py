@@ -3,8 +3,6 @@
 Either the member has moved, or 2 nodes share a name. A ping to the old address decides: if the member responds there, it keeps the name.
 """
 
-from __future__ import annotations
-
 from roost.gossip.protocol.messages import Alive
 
 

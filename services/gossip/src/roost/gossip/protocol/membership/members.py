@@ -7,8 +7,6 @@ status.
 When the table is full, the member that died or left longest ago is evicted. If there is none, new members are rejected.
 """
 
-from __future__ import annotations
-
 import enum
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Data structures for SWIM failure detection: the order in which peers are pinged, the pending pings, and this node's own health."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from roost.gossip.protocol.config import Address

@@ -5,8 +5,6 @@
 3. If no ack has arrived at the end of the probe interval, mark the member as suspect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -4,8 +4,6 @@ Each update is sent multiplier · ⌈log10(members + 1)⌉ times. A newer update
 is kept once per suspecting node. When the queue is at `capacity`, the most sent update is dropped.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The node that raised the suspicion may itself be slow, so the timeout starts long. It shrinks as other nodes confirm the suspicion.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

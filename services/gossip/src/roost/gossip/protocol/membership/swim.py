@@ -4,8 +4,6 @@
 A suspicion and its timer exist for exactly the members whose status is SUSPECT.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.gossip.protocol.config import Address

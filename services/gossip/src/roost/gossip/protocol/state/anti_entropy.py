@@ -9,8 +9,6 @@ Every state packet reserves space for membership frames. State is held only for 
 unknown members are dropped and counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from roost.gossip.protocol.config import Address

@@ -6,8 +6,6 @@ A deleted key stays as a tombstone for a while. `floor` is the version of the la
 missed a deletion, so it gets the complete state instead, as in the chitchat library.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Container, Iterable, Mapping
 from itertools import takewhile

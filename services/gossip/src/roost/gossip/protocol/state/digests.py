@@ -4,8 +4,6 @@ Members are sorted by ID. Nodes with the same members therefore have the same ID
 members that match. Other digests are compared member by member, with the same result.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 Each member writes only its own record, and the highest version wins. A version is the time of writing on the member's own clock.
 """
 
-from __future__ import annotations
-
 import heapq
 from operator import attrgetter
 

@@ -4,8 +4,6 @@ The smoothed send rate sets the peers per round (1 to `StateParameters.fanout`) 
 `max_interval_s`). A token bucket is the hard limit. Membership messages, such as pings, count against the budget but are never delayed.
 """
 
-from __future__ import annotations
-
 import math
 
 from roost.gossip.protocol.config import StateParameters

@@ -3,8 +3,6 @@
 A real version's low 16 bits are never 0, so 0 means "no version".
 """
 
-from __future__ import annotations
-
 LOW_BITS = 0xFFFF
 _HALF = 0x8000
 

@@ -1,7 +1,5 @@
 """Read the catalogue again, and pass on what has changed. The work for the unchanged models happens off the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence

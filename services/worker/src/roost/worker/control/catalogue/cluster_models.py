@@ -1,7 +1,5 @@
 """Serve the models that the coordinator distributes, as far as this worker allows and can, and tell it why not."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Decide whether this worker may and can serve a model that the coordinator distributes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

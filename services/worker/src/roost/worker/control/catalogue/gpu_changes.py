@@ -1,7 +1,5 @@
 """Plan the models again when a GPU is lost, and bring them back when it returns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Describe a model for listings and for its owner: its file, and each setting with its origin."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

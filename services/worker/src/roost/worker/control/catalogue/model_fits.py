@@ -1,7 +1,5 @@
 """Say whether and how a model fits this worker, from its files if they are on disk, and otherwise from what was read of its source."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Bring the models in memory in line with their entries: restart those that have changed, and unload those that were removed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress

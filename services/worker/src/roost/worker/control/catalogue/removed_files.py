@@ -1,7 +1,5 @@
 """Delete what this worker has downloaded for a model that the coordinator has removed, also after the model's last requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path

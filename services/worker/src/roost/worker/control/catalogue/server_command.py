@@ -1,7 +1,5 @@
 """Show the command that a preset gives a model, with the origin of each part. No IO."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Read a GGUF model's headers from its source, so that it can be sized before its download."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

@@ -4,8 +4,6 @@ A coordinator dates each proposal as it arrives, so the first one wins. Without 
 peers. Of two workers that load a name at once, at least one then sees both records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Find out what the sizes of vLLM and SGLang servers depend on elsewhere: whether GPUs are short, and how large other replicas are."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ Each model configuration has one file, which also names the weights that were lo
 Workers that share the folder and have the same kind of GPU share the files, and the last write wins. An unusable file counts as missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read and write the small, versioned JSON files in which workers keep measurements. Several may share them, and the last write wins."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Mapping

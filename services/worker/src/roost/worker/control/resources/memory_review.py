@@ -1,7 +1,5 @@
 """Have the core review the idle models' memory about once a second, with what other programs have done to the GPUs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

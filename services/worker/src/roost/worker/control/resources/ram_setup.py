@@ -1,7 +1,5 @@
 """Find what limits a worker's RAM for models, and join the workers that share it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 

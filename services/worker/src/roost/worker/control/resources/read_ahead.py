@@ -1,7 +1,5 @@
 """Read the next model's weights and saved conversations into the page cache, while it waits for another model to free its memory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -3,8 +3,6 @@
 Each model configuration has one file for each kind of GPU. An unusable file counts as missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace

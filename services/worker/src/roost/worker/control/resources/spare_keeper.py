@@ -1,7 +1,5 @@
 """Prepare and drop the spare vLLM process, as the core's `SpareProcessPolicy` says. It is prepared only while no model loads."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from itertools import islice

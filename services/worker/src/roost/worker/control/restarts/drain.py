@@ -5,8 +5,6 @@
 3. The others, such as a sampled response with tools, run until `finish_s`.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Remember across a restart which replicas a rollout has taken away, in a file of the worker's state folder."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Load and pin a model again whenever its pin has outlived it: after a restart, a crash or a change of its settings."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

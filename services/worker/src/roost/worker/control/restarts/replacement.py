@@ -4,8 +4,6 @@
 2. Kubernetes replaces the pods of several pools at once. If those hold all replicas of a model, they stop one after the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -5,8 +5,6 @@ requests meanwhile, so nothing that it waits for can wait for it. Without a reco
 work elsewhere.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping

@@ -1,21 +1,17 @@
 """Choose the address that a worker gives to clients, check it against the worker's TLS certificate, and follow its changes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from roost.cluster.reach import has_no_address
 from roost.service.process.addresses import is_loopback_host, is_lost, is_wildcard_address, join
 from roost.service.telemetry.logs import get_logger
 from roost.worker.control.schedulers.reporter import Reporter
 from roost.worker.settings import WorkerSettings
-
-if TYPE_CHECKING:
-    from roost.service.auth.certificates import CertificateHosts
+lazy from roost.service.auth.certificates import CertificateHosts, read_certificate_hosts  # the library takes 10 MB, and only TLS needs it
 
 CHECK_S: Final = 2.0
 
@@ -52,8 +48,6 @@ def _next_address(settings: WorkerSettings, lost: str, port: int) -> str:
 
 
 def _read_hosts(path: Path) -> CertificateHosts | None:
-    from roost.service.auth.certificates import read_certificate_hosts  # noqa: PLC0415 - the library takes 10 MB, and only TLS needs it
-
     try:
         return read_certificate_hosts(path.read_bytes())
     except OSError, ValueError:  # the file is being replaced; the server has already validated it

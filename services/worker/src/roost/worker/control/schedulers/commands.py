@@ -1,7 +1,5 @@
 """Execute a scheduler's commands to this worker, such as load, unload and drain. Every command gets a result, even if it fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

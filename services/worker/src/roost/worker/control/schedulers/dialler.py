@@ -3,8 +3,6 @@
 A gateway's connection is kept open and replaced without the coordinator, so that requests outlast its restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine

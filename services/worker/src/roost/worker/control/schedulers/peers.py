@@ -1,7 +1,5 @@
 """The worker's gRPC streams to its schedulers (central coordinator, local sidecar). Each sends state reports and receives commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

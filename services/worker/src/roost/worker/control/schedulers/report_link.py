@@ -3,13 +3,11 @@
 The worker keeps serving while the stream is down; only routing depends on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import grpc
 
@@ -36,12 +34,10 @@ WRITE_TIMEOUT_S = 5.0  # a stream that blocks a write for this long counts as br
 DECLARED_DEAD_S = 10.0  # schedulers declare a silent worker dead after this long
 CLOSE_TIMEOUT_S = 1.0  # for the peer to read the final report and close its side
 
-Up = TypeVar("Up")
-Down = TypeVar("Down")
 log = get_logger()
 
 
-class PeerStream(Protocol[Up, Down]):
+class PeerStream[Up, Down](Protocol):
     """Opens a worker's gRPC stream to a scheduler, and wraps and handles its messages.
 
     There is one implementation for the central scheduler (coordinator), and one for the worker's local gossip sidecar.

@@ -1,7 +1,5 @@
 """Build the worker's state reports for schedulers, supplying the current time and GPU utilisation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Serve all models of an already running server (`--adopt URL`) without configuring them: detect the server type and poll its models."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

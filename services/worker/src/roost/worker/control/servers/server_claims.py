@@ -8,8 +8,6 @@ A worker runs for election by publishing a claim, which the other workers poll.
 4. An owner is replaced when it no longer claims the server, or when it is unreachable and the cluster has declared it dead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Ask the servers that a worker forwards to for their models' context lengths, so that listings have them before the first request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Derive an id for a model server from its URL, such that workers on different machines get equal ids only for the same server."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Ask the other workers which model servers (such as Ollama) they control, so that only one worker loads and unloads models in each."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence

@@ -7,8 +7,6 @@ Periodically, the worker tries to become the sole controller (owner) of each con
 3. A configured model that something else has loaded is kept if it fits the worker's free memory, and unloaded otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence

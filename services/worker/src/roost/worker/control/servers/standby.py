@@ -1,7 +1,5 @@
 """Track the models that a worker does not offer, because another worker owns their external server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final

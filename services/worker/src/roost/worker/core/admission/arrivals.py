@@ -1,7 +1,5 @@
 """Accept or reject an arriving request, take its lease on a model, and start or queue it. No IO, clock or tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.cluster.catalogue import Catalogue, ModelSpec

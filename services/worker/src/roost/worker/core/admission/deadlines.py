@@ -8,8 +8,6 @@ A request that can start at once, or whose model has no measured run time, is al
 the scheduler knows whether another worker could load the model sooner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final

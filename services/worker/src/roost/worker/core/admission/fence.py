@@ -1,7 +1,5 @@
 """Reject stale retries by attempt number, so that at most one attempt of a generation runs at a time."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from typing import Final

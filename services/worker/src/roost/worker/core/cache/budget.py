@@ -1,7 +1,5 @@
 """Account for the memory of a worker's models, in total and per device (host RAM, each GPU), and decide what a load must evict."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from roost.cluster.errors import ModelTooLarge

@@ -5,8 +5,6 @@ have kept in memory (ghost caches: ARC, Megiddo and Modha, FAST 2003; choosing a
 2018).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Free memory for a load: choose the models to evict, then unload them, drain them or put them to sleep."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

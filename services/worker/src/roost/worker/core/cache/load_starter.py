@@ -11,8 +11,6 @@ Once requests have tenants, `FairLoads` reorders the queue between tenants and l
 If workers share their machine's RAM, the head of the queue also waits in their common line; see `ram_division.py`.
 """
 
-from __future__ import annotations
-
 import math
 
 from roost.cluster.errors import ModelTooLarge, NoCapacity, Preempted, RoostError

@@ -16,8 +16,6 @@ replica has at most one residency with memory, and at most one in the FIFO queue
 `ResidencyTable` holds the entries, `LoadStarter` decides which loads start, `ModelSizer` how large they are, and `Evictor` frees memory.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@
 4. A server far above the budget must restart. Only a model whose runs keep doing that is too large.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -11,8 +11,6 @@ Each worker publishes its `RamClaims`. Every worker runs `divide` on the same cl
 Times are monotonic seconds, which are the same for all processes and containers of a machine.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Final, NamedTuple

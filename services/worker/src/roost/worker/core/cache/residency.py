@@ -1,7 +1,5 @@
 """Model cache types: `Residency` (a model's cache entry), `Lease` (a request's reference to it) and the actions that the cache emits."""
 
-from __future__ import annotations
-
 import enum
 import math
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Tie a worker's model cache to the other workers of its machine: describe its claims on their RAM, and hold its share. No IO."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple

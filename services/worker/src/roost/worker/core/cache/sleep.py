@@ -3,8 +3,6 @@
 While a model is going to sleep or waking, it is charged the larger of its awake and asleep memory on each device.
 """
 
-from __future__ import annotations
-
 from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.sizes import format_size
 from roost.worker.core.cache.budget import MemoryBudget

@@ -1,7 +1,5 @@
 """Maintain each model's reported status incrementally, so that a report costs O(changed models), not O(resident models)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace

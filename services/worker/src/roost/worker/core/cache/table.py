@@ -1,7 +1,5 @@
 """Hold the model cache's entries, and move them between stages. The decisions are made by `LoadStarter` and `Evictor`."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Collection
 

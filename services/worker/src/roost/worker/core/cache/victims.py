@@ -3,8 +3,6 @@
 The better one depends on the workload; the adaptive policy in `eviction.py` chooses at run time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

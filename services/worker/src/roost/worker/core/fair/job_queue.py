@@ -6,8 +6,6 @@ when it ends. Usage is forgotten whenever the queue is empty, because time on an
 Until the first job with a tenant arrives, there is only one, and no accounts of tenants are kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.cluster.names import PRIORITIES

@@ -9,8 +9,6 @@ A fair queue for slots is not enough, because a request also waits for its model
    model to load again.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """One tenant's queued jobs on a worker. Its models share the slots by fair queueing, so that an upload does not hold up a chat."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.cluster.errors import NoCapacity

@@ -1,7 +1,5 @@
 """Carry out the commands that load, unload and unpin models, and unload idle and expired models."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@
 Claims are kept by model name, so they outlast a restart of the model's server.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

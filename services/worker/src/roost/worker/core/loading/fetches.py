@@ -1,7 +1,5 @@
 """Make requests and load commands wait for a model's download, and hand them to the model cache once the files are on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from roost.cluster.catalogue import Catalogue, ModelSpec

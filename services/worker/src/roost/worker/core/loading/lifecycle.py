@@ -1,7 +1,5 @@
 """Apply what happens to a worker's models: loads and unloads that end, crashes, sleep, and changes of size or of available memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from roost.cluster.errors import ModelLoadFailed, RoostError

@@ -1,7 +1,5 @@
 """The one function that decides with which KV cache and on which device a model loads or restarts, and who makes space for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

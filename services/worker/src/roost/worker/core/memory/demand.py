@@ -1,7 +1,5 @@
 """Remember how much KV cache a model's requests have needed lately. Times are monotonic seconds."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from roost.worker.core.memory.options import NO_NEED, CacheNeed

@@ -1,7 +1,5 @@
 """Measure whether an embedder's or reranker's work on the CPU costs more than swapping it with a larger model on the GPUs would."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -8,8 +8,6 @@ Such a server cannot pause a response, and takes a minute to start. So it grows 
 If another GPU has space, the larger replica starts there while the old one serves. Otherwise the server restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The ways in which a model can run, and what its requests need of them. Sizes of KV caches are in tokens."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass

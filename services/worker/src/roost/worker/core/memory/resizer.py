@@ -1,7 +1,5 @@
 """Restart loaded models with another KV cache or on another device: for a request, or while they are idle. Times are monotonic seconds."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Mapping
 from typing import Final

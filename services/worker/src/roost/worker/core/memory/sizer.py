@@ -1,7 +1,5 @@
 """Collect the inputs of `choose` from the model cache, for a load that waits and for a restart that is being considered."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@
 3. It is for the load that waits for memory, or else for the model that an operator has named, or else for the likeliest next one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from roost.cluster.catalogue import Catalogue

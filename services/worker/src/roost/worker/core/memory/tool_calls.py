@@ -4,8 +4,6 @@ That is worth it if it costs less than holding their tool calls back would. A re
 other requests out. So only the agent waits, in the queue and without a slot, and asks for the restart once they have ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Order the requests that are back in the queue because their model's KV cache cannot hold them yet."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import NamedTuple
 

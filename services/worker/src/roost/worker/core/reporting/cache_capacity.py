@@ -6,8 +6,6 @@ The estimate errs upwards. A conversation that is wrongly reported costs a littl
 prefill. And a miss may have other causes, such as a chat template that drops earlier reasoning.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -6,8 +6,6 @@ A turn is in the table from the moment that it runs, so the report is out before
 - Any other server owns its cache. The worker mirrors that as an LRU list, bounded by `CacheCapacity`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

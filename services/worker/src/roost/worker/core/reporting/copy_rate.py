@@ -1,7 +1,5 @@
 """Measure how fast this worker copies conversations to and from other workers."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

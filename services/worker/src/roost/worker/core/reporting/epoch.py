@@ -5,8 +5,6 @@ may be set back between restarts. The newer process then has the lower epoch, an
 reports.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Count each model's consecutive failures on this worker. Schedulers receive the counts and route requests elsewhere."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from types import MappingProxyType

@@ -4,8 +4,6 @@ Such a server may miss a conversation's last turn. It may also have a conversati
 restart. Either would make its prefill speed wrong by the ratio of a conversation's length to a turn's, which is often 50.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

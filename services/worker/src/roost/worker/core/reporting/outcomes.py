@@ -1,7 +1,5 @@
 """Buffer each request's outcome (model cache hit, miss or rejection) until it is reported to its scheduler."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from roost.cluster.worker_state import MAX_OUTCOMES, CacheResult, DecisionOutcome

@@ -3,8 +3,6 @@
 A scheduler cannot see this: a caller's next request often reaches it before the report that the last one has ended.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

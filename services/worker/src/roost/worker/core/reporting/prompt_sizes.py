@@ -1,7 +1,5 @@
 """Turn what a worker knows of a prompt, which is its bytes, into tokens. Only the server's response gives their true number."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from roost.cluster.prefix import NO_TEXT, USUAL_TOKEN_SIZE, TextBytes, TokenSize

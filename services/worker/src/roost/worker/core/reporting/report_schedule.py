@@ -1,7 +1,5 @@
 """Decide when a worker sends its next state report to a scheduler, and when it reconnects."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Build the state reports (`WorkerState`) that the worker sends to schedulers, from its `WorkerCore`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from roost.cluster.gpu_status import GpuStatus

@@ -1,7 +1,5 @@
 """Count a model's resting conversations by how likely each is to return soon. Every operation takes constant time."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

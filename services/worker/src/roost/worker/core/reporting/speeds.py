@@ -1,7 +1,5 @@
 """Learn a server's speeds from its requests. The time of a token is a line over the tokens of context that it reads."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.work import DECODE_DOUBLING_TOKENS, PREFILL_DOUBLING_TOKENS, UNMEASURED_SPEEDS, ServerSpeeds, read_tokens

@@ -4,8 +4,6 @@ A server is taken to prefill in order until it has shown otherwise. A provider r
 one URL lies in between.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.worker.core.measurements import NEW_WEIGHT, MovingTime, capped, kept_share

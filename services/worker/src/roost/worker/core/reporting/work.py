@@ -13,8 +13,6 @@ A server prefills in order of arrival, and then decodes the request in a batch:
 - A response that is not streamed shows no first token, so its prefill is taken to end as predicted.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Load LoRA adapters into a running vLLM or SGLang server, and unload the least recently used at the limit."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Mapping

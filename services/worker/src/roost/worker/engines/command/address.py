@@ -1,7 +1,5 @@
 """Choose where a model's server listens, and the key that it demands, so that only its worker can call it."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 from collections.abc import Mapping

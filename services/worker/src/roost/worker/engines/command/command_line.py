@@ -1,7 +1,5 @@
 """Build a model server's command line and environment from its models.toml entry, by filling in placeholders such as `{port}`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

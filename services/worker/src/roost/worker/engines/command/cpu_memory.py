@@ -4,8 +4,6 @@ That backend reads `--gpu-memory-utilization` as a share of one NUMA node's RAM,
 the process that holds the model, which fills it with KV cache.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

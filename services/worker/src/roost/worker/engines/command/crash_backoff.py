@@ -1,7 +1,5 @@
 """Delay the next start of a server that keeps crashing. No IO."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

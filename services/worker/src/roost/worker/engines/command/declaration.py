@@ -1,7 +1,5 @@
 """The models.toml options and HTTP routes of the `command` engine, which launches an arbitrary model server as a child process."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final

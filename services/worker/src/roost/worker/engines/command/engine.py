@@ -1,7 +1,5 @@
 """Run each model in its own server process, launched from the `command` or `preset` (such as vLLM) in models.toml."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -4,8 +4,6 @@ A secret may have any name, so a server gets only the families of variables that
 entry names.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import Final

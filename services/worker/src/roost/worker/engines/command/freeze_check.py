@@ -6,8 +6,6 @@ be busy with a long response. It is suspect only if a stream has stopped midway.
 computing for a limit that follows its batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress

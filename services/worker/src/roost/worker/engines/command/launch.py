@@ -1,7 +1,5 @@
 """Turn a model's settings into its server's command line and environment on this worker, and start a process from them."""
 
-from __future__ import annotations
-
 import shutil
 import sysconfig
 import tempfile

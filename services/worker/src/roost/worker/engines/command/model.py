@@ -1,7 +1,5 @@
 """A model whose server the worker started: relay its requests, measure its processes, and stop them at the end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack

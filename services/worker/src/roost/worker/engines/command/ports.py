@@ -5,8 +5,6 @@ requests. So the port is locked against other workers, and lies outside the ephe
 The worker cannot hold the port with a socket instead: that would block every server that binds without SO_REUSEADDR.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import random

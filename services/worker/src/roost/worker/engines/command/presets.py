@@ -1,7 +1,5 @@
 """Built-in launch settings (presets) for well-known model servers such as vLLM. `preset = "NAME"` in models.toml selects one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final

@@ -6,8 +6,6 @@ starts only if PLACE is IN_IMAGE, since a container's loopback is already out of
 It runs as a script, with the standard library alone.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

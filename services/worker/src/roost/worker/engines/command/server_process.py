@@ -1,7 +1,5 @@
 """The worker's handle on a model server's process tree: start it under a supervisor, measure it, and stop it."""
 
-from __future__ import annotations
-
 import asyncio
 import marshal
 import os

@@ -1,7 +1,5 @@
 """Put a model server that the worker started to sleep, and wake it, through its HTTP control routes."""
 
-from __future__ import annotations
-
 from roost.cluster.errors import EngineFailed
 from roost.worker.engines.managed.control_api import ControlApi, ControlError
 from roost.worker.engines.managed.endpoints import ONLY_MODEL, ControlCall, ServerEndpoints

@@ -1,7 +1,5 @@
 """Start a model's server and wait until it is ready. vLLM gets a spare and LMCache, and does without whichever makes its start fail."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import math

@@ -1,7 +1,5 @@
 """Wait until a starting model server passes its readiness probe, and notice a hang or a download of its own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Final

@@ -9,8 +9,6 @@ It runs as a script, with the standard library alone, so that it starts in milli
 It writes "error ERRNO" to stdout if the server cannot be started, and "exit CODE" if the server ends by itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import marshal

@@ -1,7 +1,5 @@
 """Proxy HTTP requests to one model server."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence

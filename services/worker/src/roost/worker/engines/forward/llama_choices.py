@@ -5,8 +5,6 @@ worker asks for a stream, and joins it into one response if the client did not a
 the response, the worker takes the whole one and estimates the counts.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Relay llama.cpp's completions: add what its OpenAI route lacks, and count the tokens of its own routes. No IO."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

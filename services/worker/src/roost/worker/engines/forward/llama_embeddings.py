@@ -1,7 +1,5 @@
 """Relay llama.cpp's embeddings for a request with `dimensions`, which llama.cpp ignores. No IO."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import Raw
 

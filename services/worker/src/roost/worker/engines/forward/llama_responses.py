@@ -4,8 +4,6 @@ llama.cpp continues a trailing assistant message. It streams only the new text, 
 It also leaves out a choice's `logprobs` instead of sending null, and with `top_logprobs: 0` it would leave out the chosen token's too.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -3,8 +3,6 @@
 llama.cpp's /infill is not used, because it cuts the text to one batch, and its response cannot be continued.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

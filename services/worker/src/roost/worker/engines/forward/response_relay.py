@@ -1,7 +1,5 @@
 """Relay a model server's response under the model name that the client used. No IO."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from contextlib import suppress

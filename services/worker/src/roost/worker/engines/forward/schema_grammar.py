@@ -1,7 +1,5 @@
 """Give the built-in llama.cpp a plain prompt's JSON schema as a grammar. See `grammar/schema.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

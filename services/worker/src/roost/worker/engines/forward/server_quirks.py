@@ -1,7 +1,5 @@
 """Allow for the ways in which one kind of model server reads or answers a forwarded request differently from the others. No IO."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Mapping

@@ -11,8 +11,6 @@ A recurrent state cannot be rolled back, nor can a window that has moved on. A c
 token for token, so llama.cpp's server resumes from a *context checkpoint*: a copy of those layers, in host RAM, from an earlier position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Find the files that a GGUF model loads beside its own: its projector and its draft model."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

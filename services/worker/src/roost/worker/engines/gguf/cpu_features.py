@@ -1,7 +1,5 @@
 """Fingerprint the CPU's vector instruction sets, which affect floating-point rounding."""
 
-from __future__ import annotations
-
 import hashlib
 import platform
 import re

@@ -1,7 +1,5 @@
 """Let a CUDA build of llama.cpp use the runtime in NVIDIA's wheels, so that it needs no CUDA toolkit."""
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import importlib.util

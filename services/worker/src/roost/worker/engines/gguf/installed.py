@@ -3,8 +3,6 @@
 Error messages never suggest a `pip install` of Roost's own packages, because a third party could own those names on PyPI.
 """
 
-from __future__ import annotations
-
 import importlib.util
 from typing import Final
 

@@ -4,8 +4,6 @@ Measured RSS in MB after a generation with Gemma 3 270M Q4_K_M, as "contexts x t
 1 x 2,048: 425 (407); 4 x 2,048: 541 (520); 2 x 16,384: 986 (972).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tell from a GGUF file whether it is an embedder or a reranker, and how llama.cpp combines its token vectors (pooling)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Final

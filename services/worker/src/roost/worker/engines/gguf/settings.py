@@ -1,7 +1,5 @@
 """Read the settings of a llama.cpp model that decide its memory: a built-in engine's options, or a started server's flags. No IO."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -7,8 +7,6 @@ The grammar applies the keywords that llama.cpp applies in a chat, and may allow
 listed order, the required ones first, and an object that lists any has no others.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Write the GBNF for literals, integers in a range, and the JSON strings that match a regular expression. No IO."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 It listens on a private Unix socket, or else on loopback, and requires an API key that the worker generates. It exits when stdin closes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """What the `llama-server` engine accepts in models.toml, and the routes that it serves."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.errors import InvalidField

@@ -1,7 +1,5 @@
 """Count the GPUs that llama.cpp has in this process. Runs in the model's process."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 

@@ -1,7 +1,5 @@
 """Run GGUF models on llama.cpp's server, with continuous batching and prefix caching."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Final

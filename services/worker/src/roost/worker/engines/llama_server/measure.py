@@ -4,8 +4,6 @@ xllamacpp exports that function but does not bind it, so it is called by its C++
 adding a version to VERSIONS, compare `common_device_memory_data` in its common/fit.h with `_DeviceData`. Any other version reports nothing.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

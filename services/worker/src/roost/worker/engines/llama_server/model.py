@@ -1,7 +1,5 @@
 """One GGUF model in its own llama.cpp server, which listens on loopback with an API key that only this worker knows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Generate a few tokens with a model, or score another run's tokens, for the check of a GPU. Runs in the model's process."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Call an external model server's management endpoints (load, unload, list models), and turn every failure into a `ControlError`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """A table of the load, unload and list endpoints of each kind of model server. `options.residency` in models.toml selects the kind."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A model that the worker has loaded into an external server such as Ollama: check and relay its requests, and unload it on close."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import aclosing, suppress

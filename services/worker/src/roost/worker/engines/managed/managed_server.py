@@ -7,8 +7,6 @@
 5. A worker that stops leaves the server as it found it: its own models are unloaded, and the others stay or are loaded again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import math

@@ -5,8 +5,6 @@ its native routes can reject instead. The probe is the same prompt on the native
 cache, so the request itself does not repeat it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read the text, token ids and counts in the events of a completion. No IO."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

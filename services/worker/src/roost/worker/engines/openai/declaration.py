@@ -1,7 +1,5 @@
 """The models.toml options of the `openai` engine, which proxies any HTTP route to an existing OpenAI-compatible server."""
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import urlsplit
 

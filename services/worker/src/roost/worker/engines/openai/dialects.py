@@ -1,7 +1,5 @@
 """Build the request that starts or resumes a generation, for each kind of server API. No IO."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Build and parse the embedding requests of OpenAI-compatible servers. No IO."""
 
-from __future__ import annotations
-
 import base64
 import json
 import struct

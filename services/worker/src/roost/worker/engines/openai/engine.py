@@ -4,8 +4,6 @@ Loading a model checks that the server responds and lists it. If `options.reside
 server load and unload the weights, and observes the result; see `roost.worker.engines.managed`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Translate the `Generate` RPC for the request loop: build a call from a prompt, and turn the response into tokens."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Check that an OpenAI-compatible server responds and lists a model."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import httpx

@@ -1,7 +1,5 @@
 """A model on an OpenAI-compatible server, and its LoRA adapters, which share its connections."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Verify a rerun: a request that cannot be continued is sent again with the same seed, and must repeat the output already sent. No IO."""
 
-from __future__ import annotations
-
 from roost.cluster.chat import is_plain_text
 from roost.cluster.errors import InvalidField
 from roost.worker.engines.interface import GeneratedToken, Resume

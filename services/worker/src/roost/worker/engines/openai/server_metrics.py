@@ -1,7 +1,5 @@
 """Read a server's queue and KV cache from its Prometheus metrics. SGLang has those only with --enable-metrics."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Normalize streamed tool call deltas to OpenAI's format. No IO."""
 
-from __future__ import annotations
-
 import json
 
 from roost.relay.tool_calls import ToolCallJoiner

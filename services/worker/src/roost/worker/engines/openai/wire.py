@@ -1,7 +1,5 @@
 """Build the request bodies for OpenAI-compatible servers, and turn their responses into tokens. No IO."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The child's end of the pipe to the worker: frames arrive on stdin and leave on stdout. EOF on stdin means that the worker is gone."""
 
-from __future__ import annotations
-
 import os
 
 from roost.worker.engines.process.frames import Message, decode, encode

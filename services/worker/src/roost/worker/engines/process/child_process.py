@@ -1,7 +1,5 @@
 """The worker's side of a child process: exchange messages with it, keep the tail of its stderr, and detect its exit."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

@@ -1,7 +1,5 @@
 """Let a model's process read a file that has no name. Its descriptor passes over a socket, as the child may not look into the worker."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Messages between a worker and its model process: one JSON object on each line."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The file locks that every model process inherits, so that they outlast a killed worker until its models' memory is free."""
 
-from __future__ import annotations
-
 from typing import Final
 
 INHERITED_LOCKS: Final[set[int]] = set()

@@ -1,7 +1,5 @@
 """Start an engine's model processes, and keep one spare process so that a load does not wait for Python to start."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Mapping

@@ -4,14 +4,12 @@ A separate process is used because loading holds the GIL for seconds, native cod
 once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
@@ -27,8 +25,6 @@ START_S: Final = 1.0  # process startup; a 253 MB load took 1.2 s in total (Gemm
 LOAD_BYTES_PER_S: Final = 1.0e9  # reading the weights and repacking them for the CPU
 EXIT_NOTICE_S: Final = 1.0
 SLEEP_MULTIPLE: Final = 10.0  # of the stall timeout: the least limit for a process that sleeps, as opposed to a stopped one
-
-T = TypeVar("T")
 
 
 def expected_load_s(spec: ModelSpec) -> float:
@@ -128,7 +124,7 @@ class ModelProcess:
         named = why if path in why else f"{path}: {why}"
         return f"{named} ({summary})" if summary and summary not in why else named
 
-    async def _await_monitored(self, awaited: asyncio.Future[T]) -> T:
+    async def _await_monitored[T](self, awaited: asyncio.Future[T]) -> T:
         """Wait for a future, and declare the model's child process dead if it makes no progress for too long meanwhile."""
         detector = StallDetector()
         while self._child is not None and not (await asyncio.wait({awaited}, timeout=CHECK_S))[0]:

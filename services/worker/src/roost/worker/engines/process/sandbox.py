@@ -10,8 +10,6 @@ files and GPU reservations far exceed the memory in use.
 This reduces the attack surface but does not isolate: the process can read and write whatever its user can.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -5,8 +5,6 @@ wastes whole time slices: 2 busy models on 2 cores ran 20 times slower. Sleeping
 decode speed. A spin of some tens of microseconds covers the usual wait between two operations, and serves both cases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

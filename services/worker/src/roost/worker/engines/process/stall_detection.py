@@ -3,8 +3,6 @@
 Idle CPU alone is no sign of a hang: Vulkan and Metal sleep through a batch, and so does a process that waits for its disk.
 """
 
-from __future__ import annotations
-
 CHECK_S = 0.5  # interval between checks
 BATCH_MULTIPLE = 10.0  # a batch deep in a long context, or on a shared GPU, is several times slower than a measured one
 

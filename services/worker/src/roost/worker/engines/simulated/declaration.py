@@ -1,7 +1,5 @@
 """What the `simulated` engine accepts in models.toml."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.model_spec import EngineKind, ModelSpec

@@ -1,7 +1,5 @@
 """An engine that generates fake tokens at speeds taken from published benchmarks. Its output is "[simulated]" and nonsense syllables."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncGenerator

@@ -1,14 +1,12 @@
 """Have a llama.cpp server write a slot's KV cache to a file, read it from one, or erase it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import httpx
 import msgspec
@@ -24,7 +22,6 @@ from roost.worker.engines.upstream.watch import ServerWatch
 from roost.worker.kvcache.slots import AdapterScales, SlotStatus
 
 _UNKNOWN_BUILD: Final = secrets.token_hex(8)
-T = TypeVar("T")
 LendFile = Callable[[int], AbstractAsyncContextManager[Path]]
 """Gives the path under which a server can open one of the worker's file descriptors. Raises OSError."""
 
@@ -177,7 +174,7 @@ class SlotCalls:
         lora = [{"id": index, "scale": scale} for index, scale in adapters]
         await self._call("/completion", {"prompt": [[]], "n_predict": 0, "id_slot": number, "lora": lora}, is_copy=False)
 
-    async def _to_its_end(self, call: Coroutine[None, None, T]) -> T:
+    async def _to_its_end[T](self, call: Coroutine[None, None, T]) -> T:
         """Return a call's result. The server cannot stop a call, so it stays watched after a cancellation."""
         task = asyncio.create_task(call, name="call a slot")
         self._running.add(task)

@@ -1,7 +1,5 @@
 """Work out what a response's next call asks of the KV cache. Its prompt is counted unless an upper bound is good enough."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.cluster.errors import InvalidField, NotServedHere

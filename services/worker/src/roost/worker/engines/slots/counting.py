@@ -1,7 +1,5 @@
 """Have a llama.cpp server count the tokens of a request's prompt."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from msgspec import Raw

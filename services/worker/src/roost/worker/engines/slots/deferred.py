@@ -8,8 +8,6 @@ A completion with an empty prompt frees its slot at once and keeps the slot's to
 slot's LoRA adapters, or the server would drop those tokens at the next request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress

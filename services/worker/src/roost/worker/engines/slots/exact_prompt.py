@@ -5,8 +5,6 @@ some templates it doubles the reasoning's last newline. No field of a request pr
 reasoning gets a hook, through which the worker can end the prompt itself. Without the variable, the hook changes nothing.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A request's hold on one slot of a llama.cpp server, or on those that the server chooses. See `SlotLease`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

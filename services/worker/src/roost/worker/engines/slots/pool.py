@@ -1,7 +1,5 @@
 """Bring a request to a llama.cpp server's KV cache: fetch its conversation, have it admitted, and prepare its slot."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Compute the start of a prompt that other requests will need, and save it for them."""
 
-from __future__ import annotations
-
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.worker.conversations.matching import NEAR_BYTES, Conversation, SlotContent
 from roost.worker.conversations.prefixes import differing_at, shared_prefix_length

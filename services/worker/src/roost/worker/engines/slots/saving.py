@@ -1,7 +1,5 @@
 """Save one server's slots to the worker's store where that pays, and restore them. No failure to save or restore reaches a request."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Drive the `KvCacheManager` of a llama.cpp server: report its events, and carry out its effects."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Have requests with a long common prefix wait for the first of them, so that the prefix is computed once."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

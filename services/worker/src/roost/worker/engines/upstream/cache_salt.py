@@ -1,7 +1,5 @@
 """Give each owner its own prefix cache on vLLM and SGLang, which share cached tokens only among requests with one `cache_salt`. No IO."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -5,13 +5,11 @@ over. It stays open (*parked*) for a while, so that a retry on this worker does 
 checks the timeouts of all calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
 from collections.abc import Callable, Hashable
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 from urllib.parse import quote, urlsplit
 
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
@@ -32,8 +30,6 @@ USAGE_WAIT_S: Final = 2.0  # wait for usage after the finish reason, from a serv
 MAX_ERROR_BYTES: Final = 1024 * 1024
 _REDIRECTS: Final = (307, 308)
 _JSON: Final = (("content-type", "application/json; charset=utf-8"),)
-
-P = TypeVar("P", bound=StreamParser)
 
 
 class Sender(Protocol):
@@ -277,7 +273,7 @@ class UpstreamClient:
         """Whether a call has stalled and still has no output, which makes the server suspect."""
         return bool(self._parked) and not all(map(_has_started, self._parked.values()))
 
-    def call(self, route: Route, http: HttpRequest, request_id: str, parser: P) -> Call[P]:
+    def call[P: StreamParser](self, route: Route, http: HttpRequest, request_id: str, parser: P) -> Call[P]:
         """Send a request. A path under /v1 is relative to the server's base URL, any other to its root. Raises EngineFailed."""
         if not self.is_open:
             raise self._ended()

@@ -3,8 +3,6 @@
 httpx makes the management calls, such as health checks. It carries inference calls only where `ConnectionPool` cannot.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import AsyncIterator, Mapping

@@ -1,7 +1,5 @@
 """Rewrite a request so that a server continues the output so far: after a failover, or after a pause on this worker. No IO."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

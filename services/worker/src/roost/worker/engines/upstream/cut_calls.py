@@ -1,7 +1,5 @@
 """Let a chat go on after a tool call that a token limit has cut. llama.cpp rejects a history whose arguments are not JSON. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

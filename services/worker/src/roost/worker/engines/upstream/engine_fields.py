@@ -1,7 +1,5 @@
 """Apply `roost.relay.output_fields` to a request for one model's server. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Read a model server's error, and decide whether it goes to the client or is a reason to try another worker. No IO."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Read from the body of a request to llama.cpp how much it may generate, and whether its output can be continued. No IO."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from roost.relay.json_fields import Fields, is_set, split_object, value_of

@@ -1,7 +1,5 @@
 """Send an inference request through httpx. It is slower than `ConnectionPool`, but handles proxies, redirects and passwords in URLs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ One client's bad request must change nothing for the others. An error can quote 
 remembered only if the error named no other option and the retry succeeded. It then applies only to the value that was rejected.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ This client takes under 0.1 ms of CPU per request, whereas httpx takes about 2 m
 redirects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -3,8 +3,6 @@
 The proxy variables have no standard. This module follows what curl, Go and Python agree on, and ignores malformed NO_PROXY entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import re

@@ -1,7 +1,5 @@
 """Ask a model server about its tokenizer or its chat template, while a request is being prepared."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

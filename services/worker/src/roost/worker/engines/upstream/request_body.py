@@ -4,13 +4,11 @@ The changes set the server's name for the model, its request settings and output
 failover, the output to continue from.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import Raw
@@ -53,8 +51,6 @@ _NOT_STREAMED: Final = (b"null", b"false", b"0", b'"false"', b'"0"')
 _LLAMA_MAX_TOKENS: Final = "n_predict"  # takes precedence over max_tokens in llama.cpp
 _HEADER_NAME: Final = re.compile(r"[a-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
-
-T = TypeVar("T")
 
 
 class _MessageRole(msgspec.Struct):
@@ -190,7 +186,7 @@ class UpstreamBody:
         """The request's `n` field, which llama.cpp also calls `n_cmpl`, or 1."""
         return value_of(self._fields, "n_cmpl", float) or value_of(self._fields, "n", float) or 1
 
-    def field(self, name: str, kind: type[T]) -> T | None:
+    def field[T](self, name: str, kind: type[T]) -> T | None:
         """Return a field's value, or None if it is absent or of another type."""
         return value_of(self._fields, name, kind)
 

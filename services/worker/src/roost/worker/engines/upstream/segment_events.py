@@ -1,7 +1,5 @@
 """Read and rewrite llama.cpp's events and responses for `SegmentedResponse`: those of chats, completions and its own routes. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

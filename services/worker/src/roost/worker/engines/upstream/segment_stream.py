@@ -1,7 +1,5 @@
 """Read the stream of one call to llama.cpp: count its tokens, and hold back the events that a pause would have to take back. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -9,8 +9,6 @@ must grow, goes on as after a failover:
   is continued only if the rerun differs. It is also the last resort for what cannot be continued, which then ends where it was paused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, Protocol

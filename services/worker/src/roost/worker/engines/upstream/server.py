@@ -1,7 +1,5 @@
 """The address and timeouts of a model server. No IO."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass

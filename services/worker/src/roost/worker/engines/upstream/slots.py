@@ -1,7 +1,5 @@
 """Interfaces for choosing a model server's slot (one of its parallel sequences, each with a KV cache) and transferring that KV cache."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, Protocol
 

@@ -3,8 +3,6 @@
 It also accepts what real servers send instead of SSE: JSON lines, `error:` lines, and events without a blank line between them.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 from typing import Any, Final

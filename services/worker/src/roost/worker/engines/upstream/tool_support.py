@@ -1,7 +1,5 @@
 """Reject the tools of a request that its model would not see or could not call. Servers would drop them in silence."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

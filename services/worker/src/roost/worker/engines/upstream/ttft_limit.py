@@ -4,8 +4,6 @@ A long prefill, a model load or a queue looks like a hang. The limit therefore f
 until a TTFT has been measured.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from roost.flow.config import SILENCE_S

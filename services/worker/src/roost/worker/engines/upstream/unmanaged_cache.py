@@ -1,7 +1,5 @@
 """Keep owners apart on a llama.cpp server that assigns its slots itself. It has no salt, and reuses whatever any slot holds. No IO."""
 
-from __future__ import annotations
-
 
 class UnmanagedCache:
     """Allows reuse for as long as the server's cache can hold only one owner's prompts.

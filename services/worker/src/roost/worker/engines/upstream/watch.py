@@ -1,7 +1,5 @@
 """Track a model server's signs of life: probe it while it has pending requests and sends nothing, and tell when silence is excused."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,13 +1,13 @@
 """Convert a chat's WebP pictures to PNG. llama.cpp reads WebP only through ffmpeg, which few machines have."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import io
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
+
+lazy from PIL import Image  # few requests need it
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec, engine_kind
@@ -60,8 +60,6 @@ def _webp_in(url: object) -> bytes | None:
 
 def _as_png(webp: bytes, field: str) -> tuple[bytes, int]:
     """Return the picture as PNG, and its number of pixels. Blocks."""
-    from PIL import Image  # noqa: PLC0415 - few requests need it
-
     png = io.BytesIO()
     try:
         with Image.open(io.BytesIO(webp), formats=["WEBP"]) as picture:

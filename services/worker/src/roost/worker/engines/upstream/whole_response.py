@@ -1,7 +1,5 @@
 """Make llama.cpp's response to a request that is not streamed from a stream, which can be counted and paused. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

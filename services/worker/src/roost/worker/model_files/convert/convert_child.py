@@ -4,8 +4,6 @@ FOLDER holds config.json, tokenizer.json, tokenizer_config.json and *.safetensor
 last line of stderr gives the cause.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

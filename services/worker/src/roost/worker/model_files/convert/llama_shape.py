@@ -1,7 +1,5 @@
 """Read a Llama model's dimensions from its config.json. No IO."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

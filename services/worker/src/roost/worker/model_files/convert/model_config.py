@@ -1,7 +1,5 @@
 """Parse and validate values in a model's JSON config files, for its conversion to GGUF."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Final

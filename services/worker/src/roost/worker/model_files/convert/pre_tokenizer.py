@@ -3,8 +3,6 @@
 The match must be exact, because a wrong rule silently degrades output quality.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

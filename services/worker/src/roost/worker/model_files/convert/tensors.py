@@ -1,7 +1,5 @@
 """Convert Llama weights from safetensors to GGUF: rename tensors, permute rows where needed, and quantize matrices to Q8_0."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import prod

@@ -1,7 +1,5 @@
 """Build a GGUF token list from a tokenizer.json."""
 
-from __future__ import annotations
-
 import gguf
 
 from roost.cluster.values import Table, table

@@ -1,7 +1,5 @@
 """Find a repository's GGUF files in the user's Hugging Face cache, for a start without the hub."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

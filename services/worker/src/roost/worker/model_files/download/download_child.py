@@ -4,8 +4,6 @@ Existing data is not downloaded again. It prints JSON lines to stdout: the size,
 On failure, the last line of stderr gives the cause.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Final
@@ -16,6 +14,7 @@ from roost.cluster.redaction import without_secrets
 from roost.worker.model_files.download.http_download import DownloadFailed, Unconvertible, download_client, emit_json, fetch_file
 from roost.worker.model_files.fetch_job import UNCONVERTIBLE
 from roost.worker.redirects import RedirectRefused
+lazy from roost.worker.model_files.download.hub_download import from_hub  # huggingface_hub takes 1 s to import
 
 TIMEOUT_S: Final = 30.0
 
@@ -31,15 +30,9 @@ def from_web(url: str, folder: Path) -> tuple[Path, str]:
     return path, ""
 
 
-def _from_hub(source: str, folder: Path) -> list[tuple[Path, str]]:
-    from roost.worker.model_files.download.hub_download import from_hub  # noqa: PLC0415 - huggingface_hub takes 1 s to import
-
-    return from_hub(hub_file(source), folder)
-
-
 def main(source: str, folder: Path) -> int:
     try:
-        fetched = _from_hub(source, folder) if source.startswith("hf:") else [from_web(source, folder)]
+        fetched = from_hub(hub_file(source), folder) if source.startswith("hf:") else [from_web(source, folder)]
     except (DownloadFailed, RedirectRefused, OSError, ValueError) as error:
         sys.stderr.write(f"{without_secrets(message_of(error))}\n")
         return UNCONVERTIBLE if isinstance(error, Unconvertible) else 1

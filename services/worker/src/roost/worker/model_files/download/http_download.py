@@ -1,7 +1,5 @@
 """Download files over HTTP, resuming after a broken connection or a killed process."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The Hugging Face hub's addresses, token and file lists. This does not import huggingface_hub, which takes 1 s."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Mapping

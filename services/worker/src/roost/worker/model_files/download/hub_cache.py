@@ -3,8 +3,6 @@
 The download then takes no GPU, evicts no model and is not limited by --load-timeout. Outside the models folder, Roost never trims it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -4,8 +4,6 @@ It prints JSON lines: `done` and `total` bytes, and at a failure its `error`. hu
 snapshot.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

@@ -3,8 +3,6 @@
 huggingface_hub gives the token and the metadata. Roost does the transfers, because the library cannot resume after its process exits.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Config files come first, so that no weights are downloaded for an unsupported mo
 or copied instead, and that cache is never changed.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

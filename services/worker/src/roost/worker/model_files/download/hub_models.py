@@ -1,7 +1,5 @@
 """Read what describes a vLLM or SGLang model: from its folder, from the Hugging Face cache, or from the hub."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

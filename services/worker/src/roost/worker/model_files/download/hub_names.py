@@ -5,8 +5,6 @@ choice is made among the files on this machine. Such a choice is provisional, as
 is asked again once in each run.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import posixpath

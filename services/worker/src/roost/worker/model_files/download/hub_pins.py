@@ -1,7 +1,5 @@
 """Ask the hub which commit and which content a name stands for now."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Each has a record in `hub-weights/` of the models folder, which is leased like a model file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

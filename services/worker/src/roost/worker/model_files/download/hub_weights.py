@@ -1,7 +1,5 @@
 """Choose the weight files that vLLM, SGLang and transformers take from a hub repository, which often holds several formats. No IO."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection

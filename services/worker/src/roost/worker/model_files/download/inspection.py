@@ -1,7 +1,5 @@
 """Read a model's size, context length and architecture from its source, without downloading its weights."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ This is the one-bit mutual exclusion algorithm of Burns and Lamport. A worker an
 withdraws for a rival whose name sorts first, and waits for any other rival to withdraw or to start downloading.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass

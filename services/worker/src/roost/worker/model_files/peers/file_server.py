@@ -1,7 +1,5 @@
 """Serve model files to other workers: the handlers of `Worker.FindFile` and `Worker.CopyFile`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

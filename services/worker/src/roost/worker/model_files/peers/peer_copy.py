@@ -1,7 +1,5 @@
 """Get model files from other workers (peers), so that a cluster downloads each file once."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

@@ -1,7 +1,5 @@
 """Receive one model file from another worker or a coordinator: resume it, verify it, and measure its rate."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

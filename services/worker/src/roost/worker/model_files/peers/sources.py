@@ -1,7 +1,5 @@
 """Choose where to get a model file, by the rates that this worker has measured. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

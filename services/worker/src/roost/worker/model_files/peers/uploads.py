@@ -1,10 +1,7 @@
 """Get a model file that an operator has uploaded, from whichever coordinator has it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import grpc
 
@@ -15,7 +12,6 @@ from roost.v1 import admin_pb2, admin_pb2_grpc, worker_pb2
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.fetch_job import BadCopy, FetchAborted
 
-T = TypeVar("T")
 ReadPart = Callable[[], Awaitable[object]]  # returns the next CopyFileResponse, or something else at the end
 
 
@@ -26,7 +22,7 @@ class UploadReader:
         self._coordinators = coordinators
         self._tls = tls
 
-    async def read(self, source: str, offset: Callable[[], int], receive: Callable[[ReadPart], Awaitable[T]]) -> T:
+    async def read[T](self, source: str, offset: Callable[[], int], receive: Callable[[ReadPart], Awaitable[T]]) -> T:
         """Pass the file's messages to `receive`, and return its result. Raises FetchAborted if no coordinator delivers them."""
         why = "this worker has no coordinator"
         for address in self._coordinators:

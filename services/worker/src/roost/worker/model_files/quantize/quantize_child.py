@@ -4,8 +4,6 @@ The xllamacpp package contains ggml's quantization kernels, but not llama.cpp's 
 makes that choice by llama.cpp's rules for dense transformers, and calls the kernels. Tensors that those rules do not name are copied.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib.util
 import re

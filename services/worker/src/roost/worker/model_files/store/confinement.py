@@ -1,7 +1,5 @@
 """Check that the files of a confined model are in the worker's model folders, wherever their links lead. Blocks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path

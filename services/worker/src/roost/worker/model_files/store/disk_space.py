@@ -1,7 +1,5 @@
 """Keep the fetched files within the disk budget, and leave free space on the disk."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

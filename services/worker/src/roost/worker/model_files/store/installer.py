@@ -4,8 +4,6 @@ A file is renamed into place only when it is complete and verified. A marker fil
 so that a large file is hashed once. A lock file stops 2 processes from building the same file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import importlib.util

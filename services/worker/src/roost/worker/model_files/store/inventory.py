@@ -5,8 +5,6 @@ is never listed. A process that uses a file holds a shared lock on `FILE.use`, w
 process.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

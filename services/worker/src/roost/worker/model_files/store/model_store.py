@@ -1,7 +1,5 @@
 """Answer what the models folder holds for each model, and give engines their GGUF files, installing them first if needed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

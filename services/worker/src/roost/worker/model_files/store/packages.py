@@ -1,7 +1,5 @@
 """Python packages that bundle model weights. Using one as a model's `source` runs its code, so an administrator must allow it."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import re

@@ -1,7 +1,5 @@
 """Say where each model's files are in the models folder, or will be, and whether a quantized file is out of date."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """Delete the files that Roost has downloaded or built for a model that is no longer served."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

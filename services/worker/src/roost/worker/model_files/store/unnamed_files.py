@@ -1,7 +1,5 @@
 """Make space for a download by deleting what Roost has fetched and no model names, least recently used first."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator

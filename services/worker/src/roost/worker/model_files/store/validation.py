@@ -1,7 +1,5 @@
 """Check that a model file on disk is complete, is supported by its engine, and matches its configuration."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -6,8 +6,6 @@
 4. The KV cache that a server states shows how much memory its estimate lacks. Its later starts get that too.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@
 The largest size is that of an entry which is not sized: whole GPUs, or the whole RAM budget. So a wrong estimate limits nothing.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A call ends exactly once. Responses received before the end are read before its status is raised.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Mapping

@@ -3,12 +3,10 @@
 At most 1 connection attempt runs at a time. After a GOAWAY, running calls stay on their connection and new calls use a new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import grpc
 
@@ -21,8 +19,6 @@ from roost.service.rpc.h2.client.connection import ClientConnection
 from roost.service.rpc.h2.headers import Metadata, metadata_to_wire
 from roost.service.tls import TlsFiles, keep_last_good, read_validated
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 _IDLE: Final = grpc.ChannelConnectivity.IDLE
 _CONNECTING: Final = grpc.ChannelConnectivity.CONNECTING
 _READY: Final = grpc.ChannelConnectivity.READY
@@ -79,7 +75,7 @@ class NativeChannel:
         if last_observed_state is _CONNECTING and self._connecting is not None:
             await asyncio.wait({self._connecting})
 
-    def unary_stream(
+    def unary_stream[Request, Response](
         self,
         method: str,
         request_serializer: Callable[[Request], bytes],
@@ -96,7 +92,7 @@ class NativeChannel:
 
         return call
 
-    def stream_stream(
+    def stream_stream[Request, Response](
         self,
         method: str,
         request_serializer: Callable[[Request], bytes],
@@ -110,7 +106,7 @@ class NativeChannel:
 
         return call
 
-    def unary_unary(
+    def unary_unary[Request, Response](
         self,
         method: str,
         request_serializer: Callable[[Request], bytes],
@@ -142,7 +138,7 @@ class NativeChannel:
         self._connections.add(connection)
         self.connection = connection
 
-    def begin(
+    def begin[Response](
         self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, metadata: Metadata = ()
     ) -> tuple[ClientConnection, NativeResponseStream[Response]]:
         """Start a call without sending a request; return its connection and responses. Raises AioRpcError if not connected."""

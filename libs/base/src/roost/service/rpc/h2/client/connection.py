@@ -4,14 +4,12 @@ Output is flushed once per event loop iteration. Flow control is per call, so a 
 fails a ping is dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import grpc
 import ngh2
@@ -26,7 +24,6 @@ from roost.service.rpc.h2.messages import ACCEPTED_ENCODINGS, framed
 from roost.service.rpc.h2.windows import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, UNSENT_BYTES
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
-Response = TypeVar("Response")
 # A busy server replies in one batch per loop iteration, so it needs a large window. There is only 1 such stream per scheduler.
 BIDI_WINDOW_BYTES: Final = 1024 * 1024
 WRITE_CHUNK_BYTES: Final = 64 * 1024  # the transport buffers little more, because a new call waits behind that on a slow link
@@ -196,7 +193,7 @@ class ClientConnection(ClientCallTransport):
 
     # --- called by the channel and by calls -------------------------------------------------------
 
-    def begin(
+    def begin[Response](
         self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, metadata: Sequence[Header]
     ) -> NativeResponseStream[Response]:
         """Start a call to `method` with an optional deadline, adding `metadata` to its headers."""

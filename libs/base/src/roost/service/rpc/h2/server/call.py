@@ -3,8 +3,6 @@
 Nothing is sent after a call has ended. A call is cancelled when its peer disconnects or its deadline passes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import abstractmethod

@@ -4,8 +4,6 @@ Output is flushed once per event loop iteration, for all calls together. Output 
 counts towards backpressure. A connection that violates HTTP/2 is dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

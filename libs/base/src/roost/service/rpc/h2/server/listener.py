@@ -1,7 +1,5 @@
 """Accept TCP connections for the native gRPC server. Requires `ngh2`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

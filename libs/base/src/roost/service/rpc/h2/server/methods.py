@@ -1,7 +1,5 @@
 """The registry of RPC methods for Roost's own gRPC server (built on libnghttp2). Each method is wrapped in the server's interceptors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import cast

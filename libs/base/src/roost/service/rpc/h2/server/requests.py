@@ -1,7 +1,5 @@
 """Expose the requests of a client-streaming call, as an async iterator or through a callback."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import copy_context

@@ -1,7 +1,5 @@
 """Describe a model in Hugging Face's format from its small files. No IO."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 The names are those of vLLM 0.32 and SGLang 1.0. One architecture can have several formats, so the chat template decides among them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple

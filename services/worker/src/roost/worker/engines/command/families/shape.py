@@ -1,7 +1,5 @@
 """Read from a model's config.json how its KV cache grows, and how long its context is. No IO."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS

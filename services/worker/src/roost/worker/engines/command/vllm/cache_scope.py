@@ -4,8 +4,6 @@ LMCache keys a cache by the model's path, the token ids and the salt, and vLLM t
 cache. So only a causal text generator may use it. An audio request has no salt, and a prompt of embeddings has no token ids.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

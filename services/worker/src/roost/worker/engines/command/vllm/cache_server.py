@@ -1,7 +1,5 @@
 """Run an LMCache server on private sockets, which keeps the KV caches of vLLM's conversations in RAM while their models are swapped out."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

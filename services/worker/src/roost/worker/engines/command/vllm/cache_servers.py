@@ -4,8 +4,6 @@ A server has one chunk size, which its first model chooses, and refuses any mode
 a model's block size. So all models try the first server, and one that is refused gets another. The servers have equal parts of the RAM.
 """
 
-from __future__ import annotations
-
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.command.vllm.cache_server import CHUNK_TOKENS, MIN_LMCACHE_BYTES, CacheServer
 

@@ -6,8 +6,6 @@ script that sets variables and ends with `exec .../vllm "$@"`. Any other program
 It runs as a script, with the standard library alone.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Keep at most one spare: a process that has imported vLLM, has not touched a GPU, and can become any server with its environment."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket
