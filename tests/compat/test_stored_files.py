@@ -58,8 +58,12 @@ def test_a_catalogue_keeps_every_model_and_value(stored, release):
     assert set(catalogue.names) == set(written)
     for name, entry in written.items():
         spec = catalogue.get(name)
-        assert (spec.engine, spec.source, spec.sha256) == (entry["engine"], entry["source"], entry.get("sha256", ""))
-        assert (spec.context_tokens, spec.max_parallel) == (entry["limits"]["context_tokens"], entry["limits"].get("parallel", 1))
+        assert (spec.engine, spec.is_exact) == (("llama-server", True) if entry["engine"] == "llamacpp" else (entry["engine"], False))
+        assert (spec.source, spec.sha256) == (entry["source"], entry.get("sha256", ""))
+        assert (spec.context_tokens, spec.max_parallel) == (
+            entry["limits"]["context_tokens"],
+            1 if spec.is_exact else entry["limits"]["parallel"],
+        )
         assert (dict(spec.options), list(spec.aliases)) == (entry.get("options", {}), entry.get("aliases", []))
     assert [catalogue.get(name).size_bytes for name in ("gemma-3-270m", "gemma-3-270m-q4_0")] == [253_113_024, 242_000_000]
 

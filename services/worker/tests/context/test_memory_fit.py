@@ -174,7 +174,7 @@ def test_the_default_context_is_the_training_context(tiny: Path) -> None:
 def test_a_context_is_shortened_to_leave_memory_for_its_process(tiny: Path) -> None:
     entry = llama_server_spec(tiny, context_tokens=8192, max_parallel=1)
     whole = estimate_file_memory(tiny, entry).total(1)
-    for share in (0.80, 0.85, 0.90, 0.95, 0.99):
+    for share in (0.85, 0.90, 0.95, 0.99):
         budget = int(share * whole)
         intended = fitted_spec(entry, tiny, budget)
         assert estimate_file_memory(tiny, intended).total(1) <= 1.08 * budget

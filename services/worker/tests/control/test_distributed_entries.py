@@ -90,7 +90,7 @@ def with_key(entry, key, value):
 
 
 def test_every_key_has_been_judged():
-    assert set(engine_names()) == BASES.keys()
+    assert set(engine_names()) == BASES.keys() - {"exact"}
     keys = {*toml_entries._ENTRY_KEYS, *toml_entries._ADAPTER_KEYS}
     for engine in engine_names():
         rules = engine_kind(engine).options

@@ -25,7 +25,7 @@ from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
 from roost.cluster.worker_state import CatalogueModel
 
 LLAMA_SERVER: Final = "llama-server"
-LLAMACPP: Final = "llamacpp"  # in stored entries, recordings and histories: an exact model
+LLAMACPP: Final = "llamacpp"  # an exact model, in stored entries, recordings and histories, and on a worker of 0.6.0
 OPENAI: Final = "openai"
 SIMULATED: Final = "simulated"
 COMMAND: Final = "command"
@@ -119,7 +119,7 @@ def may_have_http_server(engine: str) -> bool:
     try:
         return engine_kind(engine).routes is not None
     except InvalidField:
-        return True
+        return engine != LLAMACPP
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,6 +63,23 @@ async def test_a_resume_is_not_called_exact_on_other_settings_or_if_the_rerun_di
         assert text_in(differing)
 
 
+async def test_a_resume_may_give_token_ids_alone(engine, spec):
+    model, sampling = await engine.load(spec), replace(SETTINGS["sampled"], prefers_rerun=True)
+    tokens = tokens_in(await events_of(model, PROMPT, sampling))
+    rest = await events_of(model, PROMPT, sampling, replace(resume_from(tokens[:5], model.fingerprint), text=""))
+    assert (tokens_in(rest), why_approximate(rest)) == (tokens[5:], "")
+
+
+async def test_the_numbers_of_a_model_with_a_window_depend_neither_on_its_context_nor_on_its_mode(engine, spec, tmp_path):
+    file = write_tiny_gguf(tmp_path / "window.gguf", window=64, trained=16384, only_words=True)
+    chat = Chat(tuple(ChatMessage(("user", "assistant")[turn % 2], PROMPT + "the " * turn) for turn in range(13)))
+    found = []
+    for changes in ({"context_tokens": 4096}, {"context_tokens": 12288}, {"context_tokens": 4096, "embeds": False}):
+        model = await engine.load(replace(spec, source=f"path:{file}", **changes))
+        found.append(tokens_in(await events_of(model, chat, replace(SETTINGS["greedy"], logprobs=1))))
+    assert found[0] == found[1] == found[2]
+
+
 async def forwarded(model, spec, path, fields, generation_id, resume=None):
     body = json.dumps({"model": "m", "max_tokens": 24, "stream": True, "temperature": 1.5, **fields}).encode()
     request = UpstreamBody(HttpRequest(path, body, is_stream=True, can_continue=True), "m", spec, generation_id=generation_id)

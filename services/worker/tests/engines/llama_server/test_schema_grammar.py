@@ -30,6 +30,9 @@ SCHEMAS = [
     {"properties": {"a": DIGIT, 'b"': DIGIT, "c": False, "d": SHORT}, "additionalProperties": False},
     {"type": "object", "properties": {"a": DIGIT, "title": SHORT}, "required": ["title", "z"], "additionalProperties": {"const": 1}},
     {"type": "object", "additionalProperties": False},
+    {"type": "array", "items": {"enum": [1, 2]}, "maxItems": 1500},
+    {"type": "string", "pattern": "^[ab]{0,1024}$"},
+    {"allOf": [{"type": "integer", "minimum": 5, "maximum": 1e308}, {"minimum": 0, "maximum": 7}]},
     {"properties": {"next": {"anyOf": [{"$ref": "#"}, {"type": "null"}]}}, "required": ["next"], "additionalProperties": False},
     {
         "$defs": {"a/b": {"type": "object", "properties": {"a": DIGIT}, "required": ["a"]}},
@@ -89,6 +92,7 @@ def test_an_integer_range_has_all_its_numbers_and_no_others(least, width):
         {"type": "integer", "minimum": "3"},
         {"minItems": 3, "maxItems": 2},
         {"properties": []},
+        {"$ref": "#/$defs/0", "$defs": {"40": {}} | {str(at): {"allOf": [{"$ref": f"#/$defs/{at + 1}"}] * 2} for at in range(40)}},
         {"required": ["a"], "additionalProperties": False},
     ],
 )

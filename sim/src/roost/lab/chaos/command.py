@@ -37,7 +37,9 @@ def chaos(
     engine: Annotated[
         str,
         typer.Option(
-            "--engine", help=f"Use a real model on this engine, in scenarios that support it: {' or '.join(ENGINES)}.", show_default=False
+            "--engine",
+            help=f"Use a real model on this engine, in scenarios that support it: {' (an exact model) or '.join(ENGINES)}.",
+            show_default=False,
         ),
     ] = "",
     http: Annotated[

@@ -1,7 +1,7 @@
 """Choose how to prefill a generation's earlier output after a failover, and decide whether the continuation will be identical.
 
-A model's output depends on its batch shapes. Prefilling the prompt in the original chunks and replaying generated tokens one by one
-restores the exact state. Prefilling everything in chunks is several times faster, but occasionally changes the output.
+A model's output depends on its batch shapes. Replaying generated tokens one by one restores the exact state, which the simulated engine
+models. Prefilling them in chunks, as llama.cpp does, is several times faster, but occasionally changes the output.
 """
 
 import math

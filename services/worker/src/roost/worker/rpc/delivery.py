@@ -32,8 +32,8 @@ from roost.worker.timeouts import scaled_timeout
 
 CHECK_INTERVAL_S: Final = 0.25  # interval between timer checks
 PROGRESS_INTERVAL_S: Final = 1.0  # idle time on a stream before a progress message is sent
-SUPERSEDE_TIMEOUT_S: Final = 5.0  # time allowed for an older attempt to end; it needs at most one engine time slice
-EXPORT_TIMEOUT_S: Final = 10.0  # time allowed for a KV cache export, which takes one time slice; repeating the prefill takes hundreds
+SUPERSEDE_TIMEOUT_S: Final = 5.0  # time allowed for an older attempt to end
+EXPORT_TIMEOUT_S: Final = 10.0  # time allowed for a KV cache export
 CONTENDED_SHARE: Final = 0.5  # scales the reader timeout while other requests wait for a slot
 
 Response = worker_pb2.GenerateResponse

@@ -22,7 +22,7 @@ from roost.lab.chaos.core.scenario import (
 
 JUST_AFTER_S: Final = 0.001
 TOTAL_SLOTS: Final = 12  # total slots: 3 workers with 4 each
-ENGINES: Final = ("llamacpp", NONDETERMINISTIC_ENGINE)  # engines for a real model; the first is the default
+ENGINES: Final = ("llamacpp", NONDETERMINISTIC_ENGINE)  # for a real model; the first, an exact one, is the default
 REAL_CALLERS: Final = 4  # fewer, because a real model needs CPU
 REAL_TOKENS: Final = 24
 UNDO: Final = {FaultKind.KILL: FaultKind.START, FaultKind.STOP: FaultKind.CONTINUE}

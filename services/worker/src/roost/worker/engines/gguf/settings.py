@@ -105,6 +105,8 @@ def keeps_windows_only(spec: ModelSpec) -> bool:
 
 def checkpoints_of(spec: ModelSpec, header: Header | None = None) -> int:
     """Return the most context checkpoints that a slot keeps. Only the llama-server engine needs the `header`."""
+    if spec.is_exact:  # it reuses no prompt, and llama.cpp would end a batch at each, which changes the rounding
+        return 0
     is_small = False
     if spec.engine == LLAMA_SERVER and header is not None:
         is_small = checkpoint_bytes(header, MAX_CONTEXT_TOKENS, cache_types_of(spec), keeps_windows_only=True) <= SMALL_CHECKPOINT_BYTES

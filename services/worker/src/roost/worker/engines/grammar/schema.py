@@ -38,7 +38,12 @@ _IMPLIED_TYPES: Final = {
     "array": ("items", "prefixItems", "minItems", "maxItems"),
     "string": ("pattern", "format", "minLength", "maxLength"),
 }
-MAX_RULES: Final = 20_000  # nested choices multiply
+_TIGHTER: Final[Mapping[str, Callable[[Any, Any], Any]]] = {
+    **dict.fromkeys(("minimum", "exclusiveMinimum", "minLength", "minItems"), max),
+    **dict.fromkeys(("maximum", "exclusiveMaximum", "maxLength", "maxItems"), min),
+}
+MAX_CHARACTERS: Final = 16_000_000  # of all subschemas and their rules, since references and nested choices multiply
+_PART_CHARACTERS: Final = 200  # the least that each counts
 
 
 def grammar_of(schema: Schema) -> str:
@@ -58,21 +63,27 @@ class _Grammar:
         self._root = root
         self._names: dict[str, str] = {}  # by the subschema's JSON, so that one that refers to itself finds its rule
         self.rules: dict[str, str] = {}
+        self._characters = 0
+
+    def _counted(self, text: str) -> str:
+        self._characters += max(len(text), _PART_CHARACTERS)
+        if self._characters > MAX_CHARACTERS:
+            raise ValueError(f"written out, it has more than {MAX_CHARACTERS:,} characters")
+        return text
 
     def rule_for(self, schema: Schema | bool) -> str:  # noqa: FBT001 - JSON Schema allows true for any value
         """Return the name of a subschema's rule."""
         if schema is False:
             raise ValueError("no value can satisfy it")
-        key = json.dumps(schema)
+        key = self._counted(json.dumps(schema))
         if key not in self._names:
-            if len(self._names) >= MAX_RULES:
-                raise ValueError(f"it has more than {MAX_RULES} parts")
             name = self._names[key] = f"r{len(self._names)}"
-            self.rules[name] = self._body({} if schema is True else self._flattened(schema))
+            self.rules[name] = self._counted(self._body({} if schema is True else self._flattened(schema)))
         return self._names[key]
 
     def _flattened(self, schema: Schema) -> Schema:
         """Merge what `$ref` and `allOf` add into the schema itself."""
+        self._counted(json.dumps(schema))
         parts = [*([self._target(schema["$ref"])] if "$ref" in schema else ()), *schema.get("allOf", ())]
         own = {key: value for key, value in schema.items() if key not in ("$ref", "allOf")}
         return reduce(_merged, [*(self._flattened(part) for part in parts if part is not True), own], {})
@@ -109,12 +120,12 @@ class _Grammar:
         return writers[kind](schema)
 
     def _object(self, schema: Schema) -> str:
-        other, required = schema.get("additionalProperties", True), schema.get("required", ())
+        other, required = schema.get("additionalProperties", True), dict.fromkeys(schema.get("required", ()))
         properties = {name: each for name, each in schema.get("properties", {}).items() if each is not False}
         properties |= {name: other for name in required if name not in properties}
         if not properties:
             member = "" if other is False else f'string space ":" space {self.rule_for(other)}'
-            return f'"{{" space {_listed(member, 0, None) if member else ""} "}}"'
+            return f'"{{" space {self._listed(member, 0, None) if member else ""} "}}"'
         members = {
             name: f'{literal(json.dumps(name, ensure_ascii=False))} space ":" space {self.rule_for(each)} space'
             for name, each in properties.items()
@@ -123,9 +134,7 @@ class _Grammar:
         # Each optional member has a rule for it and those after it, so that the grammar grows only linearly.
         rest = ""
         for name in reversed([name for name in members if name not in required]):
-            rule = f"m{len(self.rules)}"
-            self.rules[rule] = f'{members[name]} ("," space {rest})? | {rest}' if rest else members[name]
-            rest = rule
+            rest = self._named(f'{members[name]} ("," space {rest})? | {rest}' if rest else members[name])
         optional = f"({'"," space ' if first else ''}{rest})?" if rest else ""
         return f'"{{" space {first} {optional} "}}"'
 
@@ -134,15 +143,27 @@ class _Grammar:
         if isinstance(items, list):
             inside = ' "," space '.join(f"{self.rule_for(each)} space" for each in items)
         else:
-            inside = "" if items is False else _listed(self.rule_for(items), *_bounds(schema, "minItems", "maxItems"))
+            inside = "" if items is False else self._listed(self.rule_for(items), *_bounds(schema, "minItems", "maxItems"))
         return f'"[" space {inside} "]"'
+
+    def _listed(self, item: str, least: int, most: int | None) -> str:
+        """Return the GBNF for items with commas between them."""
+        if most == 0:
+            return ""
+        later = repeated(self._named(f'"," space {item} space'), max(0, least - 1), None if most is None else most - 1)
+        return f"({item} space {later}){'' if least else '?'}"
+
+    def _named(self, body: str) -> str:
+        name = f"m{len(self.rules)}"
+        self.rules[name] = body
+        return name
 
 
 def _merged(first: Schema, second: Schema) -> Schema:
-    """Return a schema with the keywords of both. Where both have one, their properties add up, and otherwise the second's counts."""
-    merged = {**first, **second}
+    """Return a schema with the keywords of both. Their properties add up, the tighter bound counts, and otherwise the second's value."""
+    merged = {**first, **second, **{key: pick(first[key], second[key]) for key, pick in _TIGHTER.items() if key in first and key in second}}
     if "required" in first and "required" in second:
-        merged["required"] = [*first["required"], *second["required"]]
+        merged["required"] = list(dict.fromkeys([*first["required"], *second["required"]]))
     if "properties" in first and "properties" in second:
         one, other = first["properties"], second["properties"]
         merged["properties"] = {**one, **other, **{name: {"allOf": [one[name], other[name]]} for name in one if name in other}}
@@ -154,14 +175,6 @@ def _bounds(schema: Schema, lower: str, upper: str) -> tuple[int, int | None]:
     if least < 0 or (most is not None and most < least):
         raise ValueError(f"no value can satisfy its {lower} and {upper}")
     return least, most
-
-
-def _listed(item: str, least: int, most: int | None) -> str:
-    """Return the GBNF for items with commas between them."""
-    if most == 0:
-        return ""
-    later = repeated(f'"," space {item} space', max(0, least - 1), None if most is None else most - 1)
-    return f"({item} space {later}){'' if least else '?'}"
 
 
 def _string(schema: Schema) -> str:

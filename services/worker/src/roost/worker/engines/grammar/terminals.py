@@ -6,8 +6,10 @@ from collections.abc import Iterable
 from re import _parser  # type: ignore[attr-defined]  # the standard library has no public parser of its patterns
 from typing import Any, Final
 
-MAX_INTEGER: Final = 10**16 - 1  # where a range without an end stops, as in llama.cpp
+MAX_INTEGER: Final = 10**20 - 1  # where every range stops; 64 bits fit
+MAX_PATTERN_CHARACTERS: Final = 10_000
 
+_SINGLE_PART: Final = re.compile(r"\w+|\[[^\]]*\]")
 _Ranges = list[tuple[int, int]]  # of code points, with both ends
 _DIGIT: Final[_Ranges] = [(0x30, 0x39)]
 _CATEGORIES: Final[dict[str, _Ranges]] = {
@@ -31,13 +33,15 @@ def one_of(choices: Iterable[str]) -> str:
 
 
 def repeated(expression: str, least: int, most: int | None) -> str:
-    return f"({expression}){{{least},{'' if most is None else most}}}"
+    """Return the GBNF for a repetition. Parentheses count towards llama.cpp's limit on repetitions, so a single part gets none."""
+    part = expression if _SINGLE_PART.fullmatch(expression) else f"({expression})"
+    return f"{part}{{{least},{'' if most is None else most}}}"
 
 
 def integers(least: int | None, most: int | None) -> str:
     """Return the GBNF for the integers from `least` to `most`. None is no bound. Raises ValueError if there are none."""
-    lowest = min(-MAX_INTEGER, most or 0) if least is None else least
-    highest = max(MAX_INTEGER, lowest) if most is None else most
+    lowest = -MAX_INTEGER if least is None else max(least, -MAX_INTEGER)
+    highest = MAX_INTEGER if most is None else min(most, MAX_INTEGER)
     negative = [f'"-" {each}' for each in _naturals(max(1, -highest), -lowest)]
     return one_of([*negative, *_naturals(max(0, lowest), highest)])
 
@@ -65,6 +69,8 @@ def _digits(least: str, most: str) -> str:
 
 def matching(pattern: str) -> str:
     """Return the GBNF for the inside of a JSON string that matches a pattern whole, and so also contains a match. Raises ValueError."""
+    if len(pattern) > MAX_PATTERN_CHARACTERS:
+        raise ValueError(f"a pattern has more than {MAX_PATTERN_CHARACTERS:,} characters")
     try:
         return _sequence(_parser.parse(pattern))
     except re.PatternError as error:
@@ -90,7 +96,7 @@ def _part(kind: str, value: Any) -> str:
         case "MAX_REPEAT" | "MIN_REPEAT":
             least, most, parts = value
             return repeated(_sequence(parts), least, None if most == _parser.MAXREPEAT else most)
-    raise ValueError("a pattern cannot look ahead or behind, or refer to a group")
+    raise ValueError("a pattern cannot look ahead or behind, test a word boundary or refer to a group")
 
 
 def _ranges(kind: str, value: Any) -> _Ranges:

@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import sys
+import zlib
 from typing import Final, NoReturn
 
 from roost.cluster.fingerprints import CPU_TYPE
@@ -68,6 +69,8 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.cache_ram_mib = 0  # it would use memory outside the budget
     parameters.n_ctx_checkpoints = get_int(command, "checkpoints")  # only sliding-window and recurrent models make any
     parameters.checkpoint_min_step = get_int(command, "checkpoint_spacing")
+    if command.get("is_exact"):  # the batches must be the same with and without embeddings
+        parameters.n_batch = parameters.n_ubatch
     pooling = get_str(command, "pooling")
     if command["embeds"]:  # the server then computes embeddings only for the batches that need them
         parameters.embedding, parameters.n_batch = True, parameters.n_ubatch
@@ -143,6 +146,8 @@ def fingerprint_of(command: Message) -> str:
     parts |= {name: str(command[name]) for name in named}
     if command.get("grows_context"):  # unused context changes no token, so replicas with caches of other sizes are alike
         parts["context_tokens"] = "grows"
+    if command.get("is_exact"):
+        parts |= {"exact": "true", "chat_template": f"{zlib.crc32(get_str(command, 'chat_template').encode()):08x}"}
     return ";".join(f"{name}={value}" for name, value in parts.items())
 
 

@@ -382,6 +382,7 @@ def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> M
         "checkpoints": checkpoints_of(spec, header),
         "checkpoint_spacing": checkpoint_spacing_of(spec, header),
         "grows_context": spec.grows_context,
+        "is_exact": spec.is_exact,
         "batch_tokens": batch_tokens,
         "may_shrink_batch": not (needs_whole_batch or "batch_tokens" in spec.options),
         "threads": int(spec.options.get("threads", threads)),

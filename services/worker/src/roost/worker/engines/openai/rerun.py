@@ -10,6 +10,7 @@ class SentPrefix:
 
     def __init__(self, resume: Resume) -> None:
         self._text = resume.text
+        self._ids = () if resume.text else resume.ids  # a caller may give these alone
         self._matched = 0  # characters
         self._tokens_left = resume.first_index
 
@@ -23,6 +24,10 @@ class SentPrefix:
         self._tokens_left -= 1
         if may_be_sent and not is_plain_text(token.delta):  # `Resume` has no record of tool calls or reasoning to compare with
             raise _diverged()
+        if may_be_sent and self._ids:
+            if token.id != self._ids[-1 - self._tokens_left]:
+                raise _diverged()
+            return None
         if not has_text_left:
             return None if may_be_sent and not token.text else token
         expected = self._text[self._matched : self._matched + len(token.text)]
@@ -34,7 +39,7 @@ class SentPrefix:
 
     def check_complete(self) -> None:
         """Check that a request rerun after a failover has reproduced all the text that the client already received. Raises InvalidField."""
-        if self._matched < len(self._text):
+        if self._matched < len(self._text) or (self._ids and self._tokens_left > 0):
             raise _diverged()
 
 
