@@ -92,8 +92,8 @@ def test_a_file_has_the_same_fit_on_the_hub_as_on_disk(cluster):
 
 @pytest.mark.parametrize(
     ("name", "template", "settings", "lacks_tools"),
-    [("agentic", QWEN_TEMPLATE, {}, False), ("plain", CHAT_TEMPLATE, {}, True), ("exact", QWEN_TEMPLATE, {"exact": True}, True)],
-    ids=["tools", "no tools", "an engine without tools"],
+    [("agentic", QWEN_TEMPLATE, {}, False), ("plain", CHAT_TEMPLATE, {}, True), ("exact", QWEN_TEMPLATE, {"exact": True}, False)],
+    ids=["tools", "no tools", "exact"],
 )
 def test_a_model_that_cannot_call_tools_is_known_before_its_download(cluster, name, template, settings, lacks_tools):
     cluster.files[f"{name}/m.gguf"] = write_tiny_gguf(cluster.folder / "tools.gguf", chat_template=template).read_bytes()

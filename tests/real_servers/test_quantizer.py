@@ -1,9 +1,9 @@
-"""Roost's quantizer writes the same tensors as llama.cpp's own."""
+"""Roost's quantizer writes the same file as llama.cpp's own."""
 
+import filecmp
 import subprocess
 from pathlib import Path
 
-import gguf
 import pytest
 from engine_subjects import needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
@@ -23,14 +23,10 @@ def run(program, *words):
     subprocess.run([PROGRAMS / program, *words], check=True, capture_output=True, timeout=HANG_TIMEOUT_S)
 
 
-def tensors_of(path):
-    return {tensor.name: (tensor.tensor_type, hash(tensor.data.tobytes())) for tensor in gguf.GGUFReader(path).tensors}
-
-
 def check_alike(source, quantization, folder):
     quantize_file(source, folder / "ours.gguf", quantization, 2)
     run("llama-quantize", "--allow-requantize", source, folder / "theirs.gguf", quantization, "2")
-    assert tensors_of(folder / "ours.gguf") == tensors_of(folder / "theirs.gguf")
+    assert filecmp.cmp(folder / "ours.gguf", folder / "theirs.gguf", shallow=False)
 
 
 @pytest.mark.parametrize("quantization", QUANTIZATIONS)
@@ -41,7 +37,6 @@ def test_each_quantization(tmp_path, quantization):
 def test_a_model_in_several_files_becomes_one(tmp_path):
     run("llama-gguf-split", "--split-max-tensors", "30", write_tiny_gguf(tmp_path / "tiny.gguf", blocks=8), tmp_path / "part")
     check_alike(tmp_path / "part-00001-of-00003.gguf", "Q4_K_M", tmp_path)
-    assert gguf.GGUFReader(tmp_path / "ours.gguf").get_field("split.count") is None
 
 
 @pytest.mark.theory

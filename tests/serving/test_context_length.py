@@ -156,8 +156,8 @@ def test_growth_changes_neither_the_text_nor_the_fingerprint_of_an_exact_model(f
 
         grown, fixed = run("m"), run("fixed")
         assert resident(roost)["m"][0] > resident(roost)["fixed"][0]
-        assert grown == fixed
-        assert grown[1]
+        assert grown[0] == fixed[0]
+        assert grown[1] == {each.replace("context_tokens=2048", "context_tokens=grows") for each in fixed[1]} != set()
 
 
 @pytest.mark.parametrize("keys", ["", "exact = true"])

@@ -27,6 +27,10 @@ def old_release(folder):
     unpack = f"set -o pipefail; git -C {shlex.quote(str(ROOT))} archive {LAST_RELEASE} cli/src libs services sim/src | tar -x"
     if subprocess.run(["bash", "-c", unpack], cwd=folder, capture_output=True, check=False).returncode:
         return ""
+    metadata = folder / "cli/src/former_engine-0.dist-info"  # its built-in models name an engine that is no longer registered
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: former-engine\nVersion: 0\n")
+    (metadata / "entry_points.txt").write_text("[roost.engines]\nllamacpp = roost.worker.engines.llamacpp.declaration:KIND\n")
     return os.pathsep.join(map(str, (*folder.glob("*/src"), *folder.glob("*/*/src"))))
 
 

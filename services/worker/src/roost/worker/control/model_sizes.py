@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.model_spec import COMMAND
+from roost.cluster.model_spec import COMMAND, LLAMACPP
 from roost.cluster.models.sources import former_source
 from roost.service.files import make_folder
 from roost.service.telemetry.logs import get_logger
@@ -142,7 +142,7 @@ def identity_of(spec: ModelSpec) -> str:
     """Return the settings that a model's saved measurements depend on. Saved files are named after this text, so it must not change."""
     return repr(
         (
-            spec.engine,
+            LLAMACPP if spec.is_exact else spec.engine,
             former_source(spec.source),
             spec.preset,
             spec.command,
@@ -150,7 +150,7 @@ def identity_of(spec: ModelSpec) -> str:
             sorted(spec.options.items()),
             spec.context_tokens,
             spec.max_parallel,
-            spec.gpus,
+            None if spec.is_exact else spec.gpus,
             *([spec.cache_tokens] if spec.cache_tokens else []),
         )
     )

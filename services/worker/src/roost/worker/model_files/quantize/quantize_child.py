@@ -82,7 +82,8 @@ def main(source: str, destination: str, quantization: str, threads: str) -> int:
 def quantize_file(source: Path, destination: Path, quantization: str, threads: int) -> None:
     """Write `source` to `destination` with a quantization such as "Q4_K_M". Only one tensor is in memory at a time."""
     kernels, shards = GgmlKernels(), [gguf.GGUFReader(path) for path in shards_of(source)]
-    reader, tensors = shards[0], [tensor for shard in shards for tensor in shard.tensors]  # the first shard has the metadata
+    reader = shards[0]  # it has the metadata
+    tensors = sorted((tensor for shard in shards for tensor in shard.tensors), key=_position)
     typed_tensors = list(zip(tensors, _tensor_types(reader, tensors, quantization), strict=True))
     writer = gguf.GGUFWriter(destination, _architecture(reader))
     try:
@@ -99,6 +100,12 @@ def quantize_file(source: Path, destination: Path, quantization: str, threads: i
                 writer.write_tensor_data(tensor.data if kind == tensor.tensor_type else _requantized(tensor, kind, kernels, pool))
     finally:
         writer.close()
+
+
+def _position(tensor: gguf.ReaderTensor) -> tuple[int, str]:
+    """Order the tensors as llama.cpp's quantizer does, so that workers whose files it has made count as having the same weights."""
+    layer = re.match(r"blk\.(\d+)\.", tensor.name)
+    return int(layer[1]) if layer else -1, tensor.name
 
 
 def _architecture(reader: gguf.GGUFReader) -> str:
