@@ -144,7 +144,7 @@ HARDWARE: Final = Row(
     (
         Panel(
             "Replicas by device",
-            "A row for each replica on each of its GPUs, or on the host if it has none. Workers of release 0.5.0 do not report this.",
+            "A row for each replica on each of its GPUs, or on the host if it has none.",
             "short",
             (
                 Query(

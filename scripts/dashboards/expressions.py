@@ -79,11 +79,10 @@ def labelled(query: str, name: str, value: str) -> str:
 
 
 def named(query: str, *by: str) -> str:
-    """Replace the TARGET labels of a query's series by `worker`, the name in Roost. A worker of release 0.4.0 has its target's name."""
+    """Replace the TARGET labels of a query's series by `worker`, the name in Roost."""
     own = maximum("roost_worker_info", *TARGET, "worker")
-    older = f'label_replace(clamp({maximum("roost_slots", *TARGET)}, 1, 1), "worker", "$1", "instance", "(.+)")'
     on = f"on ({', '.join(TARGET)})"
-    return f"{_by('max', ('worker', *by))}(({query}) * {on} group_left (worker) ({own} or {on} {older}))"
+    return f"{_by('max', ('worker', *by))}(({query}) * {on} group_left (worker) ({own}))"
 
 
 def _by(aggregation: str, labels: tuple[str, ...]) -> str:

@@ -64,7 +64,7 @@ def _failed(over: str) -> str:
 def _ttft(over: str) -> str:
     def both(suffix: str) -> str:
         answered, unanswered = (increase(f"roost_gateway_{name}_seconds_{suffix}", over=over) for name in ("first_token", "unanswered"))
-        return f"({answered} + ({unanswered} or vector(0)))"  # a gateway of release 0.5.0 has only the first
+        return f"({answered} + ({unanswered} or vector(0)))"  # the second may have no series yet
 
     return f"{both('sum')} / ({both('count')} > 0)"
 

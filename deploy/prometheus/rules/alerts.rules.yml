@@ -50,11 +50,10 @@ groups:
           runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=4'
       - alert: RoostWorkerDead
-        # A coordinator of release 0.4.0 has only their number.
-        expr: count by (instance, worker) (roost_worker_alive == 0) or on (instance) sum by (instance) (roost_workers{liveness="dead"}) > 0
+        expr: count by (instance, worker) (roost_worker_alive == 0)
         labels: {severity: warning}
         annotations:
-          summary: "{{ with $labels.worker }}Worker {{ . }} is{{ else }}{{ $value }} worker(s) are{{ end }} dead according to {{ $labels.instance }}."
+          summary: "Worker {{ $labels.worker }} is dead according to {{ $labels.instance }}."
           description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
           runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
           remedy_url: '{{ or $externalLabels.grafana_url "http://127.0.0.1:3000" }}/d/roost-remedies?viewPanel=4'

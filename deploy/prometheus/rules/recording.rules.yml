@@ -35,7 +35,7 @@ groups:
 
   - name: roost-workers
     rules:
-      # Each worker's name and hardware. It lasts while the worker is down. One of release 0.4.0 has the name of its target.
+      # Each worker's name and hardware. It lasts while the worker is down. One that has stated neither has the name of its target.
       - record: instance:roost_worker:info
         expr: |
           max by (instance, worker, hardware) (roost_worker_info)

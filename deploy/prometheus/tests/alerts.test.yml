@@ -85,16 +85,6 @@ tests:
       - {series: 'roost_workers{instance="coordinator",liveness="live"}', values: 3x11 2x12 0x24}
       - {series: 'roost_workers{instance="coordinator",liveness="dead"}', values: 0x11 1x12 3x24}
     alert_rule_test:
-      - {eval_time: 30s, alertname: RoostWorkerDead}
-      - eval_time: 70s
-        alertname: RoostWorkerDead
-        exp_alerts:
-          - exp_labels: {severity: warning, instance: coordinator}
-            exp_annotations:
-              summary: 1 worker(s) are dead according to coordinator.
-              description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
-              runbook_url: docs/operate/alerts.md#a-worker-or-a-scheduler-is-down
-              remedy_url: http://127.0.0.1:3000/d/roost-remedies?viewPanel=4
       - {eval_time: 110s, alertname: RoostNoLiveWorkers}
       - eval_time: 150s
         alertname: RoostNoLiveWorkers
