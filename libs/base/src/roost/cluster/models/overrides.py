@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS, ModelSpec, engine_kind
+from roost.cluster.models.options import unknown_key
 from roost.cluster.models.request_settings import ModelVariant
 from roost.cluster.models.toml_entries import check_table, normalized_model, read_model
 from roost.cluster.values import Table
@@ -114,8 +115,11 @@ def without_names(spec: ModelSpec, taken: Container[str]) -> ModelSpec:
 
 def check_override_is_data(spec: ModelSpec, override: Table) -> None:
     """Raise InvalidField for an option that could run a program, or read a secret or a file outside the model's folder."""
-    allowed = engine_kind(spec.engine).data_options or frozenset()
+    kind = engine_kind(spec.engine)
+    allowed = kind.data_options or frozenset()
     for key, value in check_table(normalized_model(override).get("options", {}), "options").items():
+        if kind.options.keys().isdisjoint((key, f"{key.partition('.')[0]}.*")):  # a models.toml could not have it either
+            raise InvalidField(f"options.{key}", unknown_key(f"an option of the {spec.engine} engine", key, kind.options))
         leaves_folder = key == "mmproj" and (str(value).startswith(("/", "~")) or ".." in str(value).split("/"))
         if key not in allowed or leaves_folder:
             raise InvalidField(f"options.{key}", "can have this value only in a models.toml")

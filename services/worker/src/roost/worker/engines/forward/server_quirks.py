@@ -161,7 +161,8 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> Respo
         and request.choices > spec.max_parallel
     ):
         if request.field("echo", bool):
-            raise InvalidField("n", f"must be at most {spec.max_parallel} with echo, because {spec.name} has that many slots")
+            why = "is exact, and so has one slot" if spec.is_exact else "has that many slots"
+            raise InvalidField("n", f"must be at most {spec.max_parallel} with echo, because {spec.name} {why}; send a request for each")
         raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "call Generate for each")
     if kind is ServerKind.LLAMA_CPP:
         if route in (CHAT, MESSAGES):
