@@ -2,9 +2,11 @@
 
 import asyncio
 import json
+import shutil
 import ssl
 import sys
-from contextlib import ExitStack, asynccontextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, aclosing, asynccontextmanager
 
 import fork_server
 import grpc
@@ -24,7 +26,9 @@ from roost.cli.certificates import CertificateSubject, make_authority, revoke, s
 from roost.cli.enrolment.joined_machine import NODE_FILE
 from roost.cli.enrolment.services import joined_machine_processes
 from roost.cli.enrolment.state import JoinedMachineConfig, StateFolder
+from roost.client import Resumed, RoostClient
 from roost.client.transport.channels import CannotConnect, connect
+from roost.client.transport.revoked_workers import RevokedWorkers
 from roost.gateway.http.server import http_server
 from roost.service.auth import revocations
 from roost.service.auth.guard import AccessConfig
@@ -145,6 +149,25 @@ def test_a_service_does_not_start_with_a_damaged_list(tmp_path, content):
         revocations.revoked_by(tmp_path / "authority.pem")
 
 
+async def test_a_grpcio_caller_refuses_a_revoked_worker_until_that_has_a_new_certificate(authority, monkeypatch):
+    monkeypatch.setattr(revocations, "CHECK_S", 0)
+    workers = RevokedWorkers(None, signed(authority, ADA))
+    async with serving(authority) as address:
+        assert not await workers.is_revoked(SERVER.name, address)
+        revoke(authority, [SERVER])
+        assert await workers.is_revoked(SERVER.name, address)
+    assert await workers.is_revoked(SERVER.name, address)
+    async with serving(authority) as address:
+        assert not await workers.is_revoked(SERVER.name, address)
+
+
+async def worker_left(scheduler, tls):
+    """Stream until the response goes on elsewhere, and return the worker that it has left."""
+    async with RoostClient(scheduler, tls=tls) as client, aclosing(client.generate("slow", "Once", max_tokens=30000)) as events:
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            return await anext(event.from_worker async for event in events if isinstance(event, Resumed))
+
+
 def roost(*words):
     done = fork_server.run("roost.cli", *words, environment=ENVIRONMENT)
     return json.loads(done.stdout) if done.returncode == 0 and "--json" in words else done.returncode == 0
@@ -211,7 +234,18 @@ def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_ov
         url, body = f"https://127.0.0.1:{ports['gateway']}/v1/completions", {"model": "slow", "prompt": "Once", "temperature": 0}
         with client.stream("POST", url, json=body | {"stream": True, "max_tokens": 30000}) as response:
             assert response.headers["x-roost-worker"] == "sold"
+            # Python clients outside the cluster: they call through grpcio, and have no list beside the CA's certificate.
+            outside = TlsFiles(
+                cluster / "operator.pem", cluster / "operator.key", shutil.copy(cluster / "authority.pem", tmp_path / "ca.pem")
+            )
+            pool, schedulers = (
+                running.enter_context(ThreadPoolExecutor()),
+                (f"127.0.0.1:{ports['coordinator']}", f"127.0.0.3:{ports['sidecar']}"),
+            )
+            moves = [pool.submit(asyncio.run, worker_left(each, outside)) for each in schedulers]
+            eventually(lambda: live_workers()["sold"] == 3)
             assert roost("nodes", "remove", "sold", f"--dir={cluster}")
+            assert [each.result() for each in moves] == ["sold", "sold"]
             eventually(lambda: live_workers() == {"kept": 1})
         assert client.post(url, json=body | {"max_tokens": 2}).headers["x-roost-worker"] == "kept"
 

@@ -103,6 +103,50 @@ LIVENESS_DEAD: Liveness.ValueType  # 3
 Global___Liveness: _TypeAlias = Liveness  # noqa: Y015
 
 @_typing.final
+class GetRevocationRequest(_message.Message):
+    """Asks about one worker's certificates."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKER_ID_FIELD_NUMBER: _builtins.int
+    worker_id: _builtins.str
+    """The worker's name."""
+    def __init__(
+        self,
+        *,
+        worker_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["worker_id", b"worker_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetRevocationRequest: _TypeAlias = GetRevocationRequest  # noqa: Y015
+
+@_typing.final
+class GetRevocationResponse(_message.Message):
+    """The revoked certificates of one worker."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CUTOFF_FIELD_NUMBER: _builtins.int
+    cutoff: _builtins.int
+    """Those whose validity began at or before this Unix time, in seconds, are revoked. 0: none is."""
+    def __init__(
+        self,
+        *,
+        cutoff: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cutoff", b"cutoff"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetRevocationResponse: _TypeAlias = GetRevocationResponse  # noqa: Y015
+
+@_typing.final
 class Refusal(_message.Message):
     """The rejection of one request on a stream. The stream stays open."""
 

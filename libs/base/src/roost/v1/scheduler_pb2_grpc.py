@@ -61,6 +61,11 @@ class SchedulerStub:
                 request_serializer=roost_dot_v1_dot_scheduler__pb2.ExplainDecisionRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_scheduler__pb2.ExplainDecisionResponse.FromString,
                 _registered_method=True)
+        self.GetRevocation = channel.unary_unary(
+                '/roost.v1.Scheduler/GetRevocation',
+                request_serializer=roost_dot_v1_dot_scheduler__pb2.GetRevocationRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_scheduler__pb2.GetRevocationResponse.FromString,
+                _registered_method=True)
 
 
 class SchedulerServicer:
@@ -102,6 +107,13 @@ class SchedulerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetRevocation(self, request, context):
+        """Says which of a worker's certificates are revoked, so that a caller can leave a removed machine in the middle of a response.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SchedulerServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -129,6 +141,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.ExplainDecision,
                     request_deserializer=roost_dot_v1_dot_scheduler__pb2.ExplainDecisionRequest.FromString,
                     response_serializer=roost_dot_v1_dot_scheduler__pb2.ExplainDecisionResponse.SerializeToString,
+            ),
+            'GetRevocation': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetRevocation,
+                    request_deserializer=roost_dot_v1_dot_scheduler__pb2.GetRevocationRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_scheduler__pb2.GetRevocationResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -267,6 +284,33 @@ class Scheduler:
             '/roost.v1.Scheduler/ExplainDecision',
             roost_dot_v1_dot_scheduler__pb2.ExplainDecisionRequest.SerializeToString,
             roost_dot_v1_dot_scheduler__pb2.ExplainDecisionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetRevocation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Scheduler/GetRevocation',
+            roost_dot_v1_dot_scheduler__pb2.GetRevocationRequest.SerializeToString,
+            roost_dot_v1_dot_scheduler__pb2.GetRevocationResponse.FromString,
             options,
             channel_credentials,
             insecure,

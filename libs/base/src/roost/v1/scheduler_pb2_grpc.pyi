@@ -98,6 +98,8 @@ class SchedulerStub:
     """Streams the view immediately and on every change, at most once per interval."""
     ExplainDecision: _grpc.UnaryUnaryMultiCallable[_scheduler_pb2.ExplainDecisionRequest, _scheduler_pb2.ExplainDecisionResponse]
     """Explains a request's routing: the candidate workers, their costs and the outcome."""
+    GetRevocation: _grpc.UnaryUnaryMultiCallable[_scheduler_pb2.GetRevocationRequest, _scheduler_pb2.GetRevocationResponse]
+    """Says which of a worker's certificates are revoked, so that a caller can leave a removed machine in the middle of a response."""
 
 @_typing.type_check_only
 class SchedulerAsyncStub(SchedulerStub):
@@ -114,6 +116,8 @@ class SchedulerAsyncStub(SchedulerStub):
     """Streams the view immediately and on every change, at most once per interval."""
     ExplainDecision: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ExplainDecisionRequest, _scheduler_pb2.ExplainDecisionResponse]  # type: ignore[assignment]
     """Explains a request's routing: the candidate workers, their costs and the outcome."""
+    GetRevocation: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.GetRevocationRequest, _scheduler_pb2.GetRevocationResponse]  # type: ignore[assignment]
+    """Says which of a worker's certificates are revoked, so that a caller can leave a removed machine in the middle of a response."""
 
 class SchedulerServicer(metaclass=_abc_1.ABCMeta):
     """Routes requests to workers, using the scheduler's view of the cluster."""
@@ -157,5 +161,13 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_scheduler_pb2.ExplainDecisionResponse, _abc.Awaitable[_scheduler_pb2.ExplainDecisionResponse]]:
         """Explains a request's routing: the candidate workers, their costs and the outcome."""
+
+    @_abc_1.abstractmethod
+    def GetRevocation(
+        self,
+        request: _scheduler_pb2.GetRevocationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_scheduler_pb2.GetRevocationResponse, _abc.Awaitable[_scheduler_pb2.GetRevocationResponse]]:
+        """Says which of a worker's certificates are revoked, so that a caller can leave a removed machine in the middle of a response."""
 
 def add_SchedulerServicer_to_server(servicer: SchedulerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -43,6 +43,7 @@ from roost.client.results import (
 )
 from roost.client.transport.channels import CannotConnect, ChannelCache
 from roost.client.transport.cluster_caller import ClusterCaller, SchedulerProber, Unary
+from roost.client.transport.revoked_workers import RevokedWorkers
 from roost.client.transport.schedule_stream import PendingSchedule, ScheduleStreams
 from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_schedulers, parse_target
 from roost.client.transport.worker_channels import WorkerChannels
@@ -129,6 +130,8 @@ class RoostClient:
         self.worker_channels = WorkerChannels(direct, self._schedulers.coordinators, self._channels)
         self._prober = SchedulerProber(self._schedulers, self._channels)
         self._caller = ClusterCaller(self._schedulers, self._channels, self._prober.ensure_probing, on_behalf_of)
+        if tls is not None and tls.authority is not None:
+            self.worker_channels.revoked = RevokedWorkers(self._caller, tls)
         self._stream_channels = self._channels if dial_decider is None else ChannelCache(dial_decider, tls=tls)
         self._schedule_streams = ScheduleStreams(self._stream_channels, self._add_sidecars)
         coordinators = self._schedulers.coordinators

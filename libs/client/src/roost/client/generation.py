@@ -26,6 +26,7 @@ from roost.client.transport.cluster_caller import (
     is_transport_failure,
 )
 from roost.client.transport.deadline_timer import DeadlineTimer
+from roost.client.transport.revoked_workers import RevokedWorkers
 from roost.client.transport.schedule_stream import PendingSchedule
 from roost.client.transport.targets import Target
 from roost.client.transport.worker_channels import WorkerChannels
@@ -49,6 +50,7 @@ END_TIMEOUT_S = 1.0  # how long a worker gets to end the call after its completi
 
 _GENERATE: Final = "/roost.v1.Worker/Generate"
 _FORWARD: Final = "/roost.v1.Worker/Forward"
+_REVOKED: Final = "its certificate is revoked"
 _WITH_HEARTBEATS: Final = ((HEARTBEATS_KEY, "1"),)
 _MOBILITIES: Final = {each.value: each for each in Mobility}
 
@@ -96,8 +98,9 @@ class WorkerCall:
         self._call = call
         self._address = call.decision.worker_address
         self._request = request
+        self._is_revoked = False
 
-    async def events(self) -> AsyncGenerator[_ClientEvent]:
+    async def events(self) -> AsyncGenerator[_ClientEvent]:  # noqa: C901, PLR0912 - one generator, since another would cost every token
         """Call the worker and yield its response events. The last says whether the worker finished, rejected the request, or was lost."""
         if not self._address:
             yield WorkerLost("it has no advertised address")
@@ -108,8 +111,15 @@ class WorkerCall:
         token = channels.direct.token_version()
         try:
             async with channels.lease(worker_id, self._address) as channel:
+                # Roost's own channels see the certificate, and drop a revoked worker themselves.
+                revoked = None if hasattr(channel, "connection") else channels.revoked
+                if revoked is not None and await revoked.is_revoked(worker_id, self._address):
+                    yield WorkerLost(_REVOKED)
+                    return
+                watch = None
                 try:
                     call = self._start(channel)
+                    watch = None if revoked is None else asyncio.create_task(self._cancel_when_revoked(call, revoked))
                     while isinstance(response := await call.read(), worker_pb2.GenerateResponse):
                         if response.mobility:
                             self._flow.mobility = _MOBILITIES.get(response.mobility, Mobility.NONE)
@@ -126,11 +136,22 @@ class WorkerCall:
                     self._doubt_connection(error)
                     may_be_rotated = is_token_rejected(error) and (response is not None or token != channels.direct.token_version())
                     yield WorkerLost("the token that opened the call was revoked") if may_be_rotated else event_from_error(error)
+                except asyncio.CancelledError:
+                    if not (self._is_revoked and (task := asyncio.current_task()) and not task.cancelling()):
+                        raise
+                    yield WorkerLost(_REVOKED)
                 finally:
+                    if watch is not None:
+                        watch.cancel()
                     if call is not None:
                         call.cancel()
         except CannotConnect as error:
             yield WorkerLost(str(error))
+
+    async def _cancel_when_revoked(self, call: GenerateCall, revoked: RevokedWorkers) -> None:
+        await revoked.wait_revoked(self._call.decision.worker_id, self._address)
+        self._channels.direct.forget(self._address)
+        self._is_revoked = call.cancel()  # grpcio then raises CancelledError in the reader
 
     def _doubt_connection(self, error: grpc.aio.AioRpcError) -> None:
         if is_transport_failure(error) and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:

@@ -15,6 +15,7 @@ from roost.scheduler.api import SchedulerApi
 from roost.scheduler.codec import ScheduleStreamCodec, watch_interval
 from roost.scheduler.spans import ScheduleSpans, export_schedule_span
 from roost.scheduler.state_codec import AddOutcomes, SchedulerState, cluster_state_to_wire, record_to_wire
+from roost.service.auth.revocations import RevokedCertificates
 from roost.service.codec.decisions import decision_to_wire, request_from_wire
 from roost.service.rpc.eager import eager
 from roost.service.rpc.incoming import Incoming
@@ -28,13 +29,14 @@ UnaryContext = aio.ServicerContext[scheduler_pb2.ScheduleRequest, scheduler_pb2.
 StreamContext = aio.ServicerContext[scheduler_pb2.ScheduleStreamRequest, scheduler_pb2.ScheduleStreamResponse]
 StateContext = aio.ServicerContext[scheduler_pb2.GetClusterStateRequest, scheduler_pb2.GetClusterStateResponse]
 ExplainContext = aio.ServicerContext[scheduler_pb2.ExplainDecisionRequest, scheduler_pb2.ExplainDecisionResponse]
+RevocationContext = aio.ServicerContext[scheduler_pb2.GetRevocationRequest, scheduler_pb2.GetRevocationResponse]
 WatchContext = aio.ServicerContext[scheduler_pb2.WatchClusterStateRequest, scheduler_pb2.WatchClusterStateResponse]
 
 
 class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
     """The gRPC handlers of `roost.v1.Scheduler`. `plane` tells clients whether a coordinator or a gossip sidecar responded.
 
-    `sidecars` lists up to a given number of the cluster's sidecars.
+    `sidecars` lists up to a given number of the cluster's sidecars. `revoked` is the list of the cluster's CA, if it has one.
     """
 
     def __init__(
@@ -45,8 +47,10 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
         spans: Spans | None = None,
         add_outcomes: AddOutcomes | None = None,
         sidecars: Callable[[int], scheduler_pb2.Sidecars] | None = None,
+        revoked: RevokedCertificates | None = None,
     ) -> None:
         self._api = api
+        self._revoked = revoked
         self._sidecars = sidecars
         self._add_outcomes = add_outcomes
         self._plane = plane
@@ -84,6 +88,12 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
     ) -> scheduler_pb2.GetClusterStateResponse:
         state = self._api.state()
         return cluster_state_to_wire(state, self._plane, request)
+
+    async def GetRevocation(
+        self, request: scheduler_pb2.GetRevocationRequest, context: RevocationContext
+    ) -> scheduler_pb2.GetRevocationResponse:
+        cutoff = 0 if self._revoked is None else self._revoked.cutoff(f"worker/{request.worker_id}")
+        return scheduler_pb2.GetRevocationResponse(cutoff=cutoff)
 
     async def WatchClusterState(  # type: ignore[override]  # a coroutine, not a generator: see `streams`
         self, request: scheduler_pb2.WatchClusterStateRequest, context: WatchContext

@@ -251,7 +251,9 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         admit=tenants.admit,
     )
     first_sidecars = partial(_first_sidecars, sidecars)
-    scheduler = SchedulerServicer(api, plane=scheduler_pb2.PLANE_CENTRAL, spans=spans, sidecars=first_sidecars)
+    scheduler = SchedulerServicer(
+        api, plane=scheduler_pb2.PLANE_CENTRAL, spans=spans, sidecars=first_sidecars, revoked=revoked_by(settings.tls_authority)
+    )
     reachability = Reachability()
     relay = ConnectionRelay() if settings.front == "native" and settings.access.has_certificates else None
     dial_requests = DialRequests(reachability, relay, settings.access.trust_domain)

@@ -54,6 +54,7 @@ from roost.scheduler.observers import Observer
 from roost.scheduler.recorder import StartJournal, recording
 from roost.scheduler.servicer import SchedulerServicer
 from roost.scheduler.shell import DeciderShell
+from roost.service.auth.revocations import revoked_by
 from roost.service.auth.tenants import tenant_of_caller
 from roost.service.process.addresses import join
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
@@ -229,6 +230,7 @@ class _SidecarRuntime:
             spans=self._spans,
             add_outcomes=self.add_outcomes,
             sidecars=self._first_sidecars,
+            revoked=revoked_by(self._settings.tls_authority),
         )
         admin_servicer = SidecarAdminServicer(self._operations, command_timeout_s=timeout_s)
         return (

@@ -32,6 +32,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
     "roost.v1.Scheduler": {
         "Schedule": _REQUESTING,
         "ScheduleStream": _REQUESTING,
+        "GetRevocation": _ALL,
         "GetClusterState": _ALL,
         "WatchClusterState": _ALL,
         "ExplainDecision": _OPERATING,  # covers any tenant's request

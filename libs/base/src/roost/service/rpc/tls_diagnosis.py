@@ -3,7 +3,7 @@
 import asyncio
 import ssl
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from roost.service.tls import TlsFiles
 
@@ -51,10 +51,16 @@ async def _describe_rejection(error: ssl.SSLCertVerificationError, host: str, po
     return f"its certificate is not signed by {tls.authority or 'a CA that this system trusts'} ({error.verify_message})"
 
 
-async def _covered_hosts(host: str, port: int, tls: TlsFiles) -> str:
+async def certificate_at(host: str, port: int, tls: TlsFiles) -> dict[str, Any]:
+    """Return a server's verified certificate, as `ssl.SSLSocket.getpeercert` does. Raises OSError."""
     _, writer = await asyncio.open_connection(host, port, ssl=_context(tls, checks_host=False))
-    names = writer.get_extra_info("peercert").get("subjectAltName", ())
+    fields: dict[str, Any] = writer.get_extra_info("peercert")
     writer.transport.abort()
+    return fields
+
+
+async def _covered_hosts(host: str, port: int, tls: TlsFiles) -> str:
+    names = (await certificate_at(host, port, tls)).get("subjectAltName", ())
     return ", ".join(name for kind, name in names if kind in ("DNS", "IP Address")) or "no host"
 
 

@@ -15,6 +15,7 @@ import grpc
 
 from roost.client.transport.channels import CannotConnect, ChannelCache, NotAsked, connect
 from roost.client.transport.cluster_caller import DIAGNOSIS_S, accepts_connections
+from roost.client.transport.revoked_workers import RevokedWorkers
 from roost.client.transport.targets import Target
 from roost.cluster.reach import DIRECT, UNREACHABLE, has_no_address
 from roost.flow.config import REACH_TIMEOUT_S
@@ -59,6 +60,7 @@ class WorkerChannels:
     def __init__(self, direct: ChannelCache, coordinators: Sequence[Target], to_coordinators: ChannelCache) -> None:
         self.direct = direct
         self.on_probe: Callable[[ProbeResult], None] = lambda _: None
+        self.revoked: RevokedWorkers | None = None  # set if the workers have certificates
         self._coordinators = coordinators
         self._to_coordinators = to_coordinators
         self._dialled: DialledWorkers | None = None
