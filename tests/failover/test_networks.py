@@ -1,6 +1,7 @@
 """`roost init` and `roost join` on hosts behind NAT, with outages, delay and changing addresses. The model server is a stand-in."""
 
 import re
+import signal
 import time
 from contextlib import ExitStack
 
@@ -14,6 +15,14 @@ from roost.flow.config import SILENCE_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not can_make_hosts(), reason="needs root, iproute2, nftables and curl")]
 TOOLS = [{"type": "function", "function": {"name": "clock", "parameters": {"type": "object", "properties": {}}}}]
+ENDLESS = """
+[models.slow]
+engine = "simulated"
+source = "published"
+size = "140MB"
+limits = { context_tokens = 32768, max_tokens = 30000 }
+options = { profile = "8b-h100", tier = "pinned-memory-pcie4", time_scale = 200 }
+"""
 
 
 @pytest.fixture
@@ -42,6 +51,20 @@ def test_two_homes_with_one_private_address_serve_and_survive_restarts(network):
     network.init.stop()
     network.start_init()
     eventually(lambda: [network.chat("at-a"), network.chat("at-b")] == ["a", "b"])
+
+
+def test_a_client_without_the_list_of_revocations_leaves_a_removed_machine_behind_nat(network):
+    sold = network.join(network.behind_nat("sold", "10.77.1.30"), ENDLESS)
+    sold.process.send_signal(signal.SIGSTOP)  # or it would stop the machine's services
+    network.cleanup.callback(sold.process.send_signal, signal.SIGCONT)
+    outside = f"source {STATE}/operator.env; cp {STATE}/authority.pem ca.pem; exec roost generate --tls-authority ca.pem"
+    client = network.first.start(f"bash -c '{outside} slow Once --max-tokens 30000'", log="client")
+    eventually(lambda: network.workers()["sold"]["busy_slots"])
+    network.join(network.host("kept", "10.77.1.31"), ENDLESS)
+    network.roost("nodes remove sold")
+    eventually(lambda: network.workers()["kept"]["busy_slots"])
+    assert client.process.poll() is None
+    client.process.kill()  # or its worker would wait for it when it stops
 
 
 def test_an_answer_with_tools_outlasts_an_outage_and_a_far_worker_gets_a_request_once(network):

@@ -151,14 +151,14 @@ def test_a_service_does_not_start_with_a_damaged_list(tmp_path, content):
 
 async def test_a_grpcio_caller_refuses_a_revoked_worker_until_that_has_a_new_certificate(authority, monkeypatch):
     monkeypatch.setattr(revocations, "CHECK_S", 0)
-    workers = RevokedWorkers(None, signed(authority, ADA))
+    workers = RevokedWorkers(None, None, signed(authority, ADA))
     async with serving(authority) as address:
-        assert not await workers.is_revoked(SERVER.name, address)
+        assert await workers.is_revoked(SERVER.name, address, None) is False
         revoke(authority, [SERVER])
-        assert await workers.is_revoked(SERVER.name, address)
-    assert await workers.is_revoked(SERVER.name, address)
+        assert await workers.is_revoked(SERVER.name, address, None)
+    assert await workers.is_revoked(SERVER.name, address, None) is None
     async with serving(authority) as address:
-        assert not await workers.is_revoked(SERVER.name, address)
+        assert await workers.is_revoked(SERVER.name, address, None) is False
 
 
 async def worker_left(scheduler, tls):
@@ -238,10 +238,8 @@ def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_ov
             outside = TlsFiles(
                 cluster / "operator.pem", cluster / "operator.key", shutil.copy(cluster / "authority.pem", tmp_path / "ca.pem")
             )
-            pool, schedulers = (
-                running.enter_context(ThreadPoolExecutor()),
-                (f"127.0.0.1:{ports['coordinator']}", f"127.0.0.3:{ports['sidecar']}"),
-            )
+            pool = running.enter_context(ThreadPoolExecutor())
+            schedulers = f"127.0.0.1:{ports['coordinator']}", f"127.0.0.2:{ports['sidecar']},127.0.0.3:{ports['sidecar']}"  # its own first
             moves = [pool.submit(asyncio.run, worker_left(each, outside)) for each in schedulers]
             eventually(lambda: live_workers()["sold"] == 3)
             assert roost("nodes", "remove", "sold", f"--dir={cluster}")

@@ -131,16 +131,20 @@ class GetRevocationResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CUTOFF_FIELD_NUMBER: _builtins.int
+    PLANE_FIELD_NUMBER: _builtins.int
     cutoff: _builtins.int
     """Those whose validity began at or before this Unix time, in seconds, are revoked. 0: none is."""
+    plane: _messages_pb2.Plane.ValueType
+    """Who responded. A sidecar may be on the removed machine itself."""
     def __init__(
         self,
         *,
         cutoff: _builtins.int = ...,
+        plane: _messages_pb2.Plane.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cutoff", b"cutoff"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cutoff", b"cutoff", "plane", b"plane"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

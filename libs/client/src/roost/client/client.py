@@ -130,8 +130,9 @@ class RoostClient:
         self.worker_channels = WorkerChannels(direct, self._schedulers.coordinators, self._channels)
         self._prober = SchedulerProber(self._schedulers, self._channels)
         self._caller = ClusterCaller(self._schedulers, self._channels, self._prober.ensure_probing, on_behalf_of)
-        if tls is not None and tls.authority is not None:
-            self.worker_channels.revoked = RevokedWorkers(self._caller, tls)
+        # A gateway's own channels drop a revoked worker themselves.
+        if tls is not None and tls.authority is not None and dial_worker is None:
+            self.worker_channels.revoked = RevokedWorkers(self._schedulers, self._channels, tls)
         self._stream_channels = self._channels if dial_decider is None else ChannelCache(dial_decider, tls=tls)
         self._schedule_streams = ScheduleStreams(self._stream_channels, self._add_sidecars)
         coordinators = self._schedulers.coordinators

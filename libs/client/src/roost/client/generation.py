@@ -111,15 +111,14 @@ class WorkerCall:
         token = channels.direct.token_version()
         try:
             async with channels.lease(worker_id, self._address) as channel:
-                # Roost's own channels see the certificate, and drop a revoked worker themselves.
-                revoked = None if hasattr(channel, "connection") else channels.revoked
-                if revoked is not None and await revoked.is_revoked(worker_id, self._address):
+                revoked = channels.revoked
+                if revoked is not None and await revoked.is_revoked(worker_id, self._address, channel) is not False:
                     yield WorkerLost(_REVOKED)
                     return
                 watch = None
                 try:
                     call = self._start(channel)
-                    watch = None if revoked is None else asyncio.create_task(self._cancel_when_revoked(call, revoked))
+                    watch = None if revoked is None else asyncio.create_task(self._cancel_when_revoked(call, channel, revoked))
                     while isinstance(response := await call.read(), worker_pb2.GenerateResponse):
                         if response.mobility:
                             self._flow.mobility = _MOBILITIES.get(response.mobility, Mobility.NONE)
@@ -148,8 +147,8 @@ class WorkerCall:
         except CannotConnect as error:
             yield WorkerLost(str(error))
 
-    async def _cancel_when_revoked(self, call: GenerateCall, revoked: RevokedWorkers) -> None:
-        await revoked.wait_revoked(self._call.decision.worker_id, self._address)
+    async def _cancel_when_revoked(self, call: GenerateCall, channel: grpc.aio.Channel, revoked: RevokedWorkers) -> None:
+        await revoked.wait_revoked(self._call.decision.worker_id, self._address, channel)
         self._channels.direct.forget(self._address)
         self._is_revoked = call.cancel()  # grpcio then raises CancelledError in the reader
 

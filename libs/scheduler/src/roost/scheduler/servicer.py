@@ -93,7 +93,7 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
         self, request: scheduler_pb2.GetRevocationRequest, context: RevocationContext
     ) -> scheduler_pb2.GetRevocationResponse:
         cutoff = 0 if self._revoked is None else self._revoked.cutoff(f"worker/{request.worker_id}")
-        return scheduler_pb2.GetRevocationResponse(cutoff=cutoff)
+        return scheduler_pb2.GetRevocationResponse(cutoff=cutoff, plane=self._plane)
 
     async def WatchClusterState(  # type: ignore[override]  # a coroutine, not a generator: see `streams`
         self, request: scheduler_pb2.WatchClusterStateRequest, context: WatchContext

@@ -6,6 +6,7 @@ had at that time, so the CA needs no record of what it has signed, and the name 
 
 import asyncio
 import json
+import logging
 import ssl
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -15,12 +16,12 @@ from typing import Final, NamedTuple
 
 from roost.service.files import version_of
 from roost.service.process.startup import CannotStart
-from roost.service.telemetry.logs import get_logger
 
 FORMAT: Final = 1
 CHECK_S: Final = 0.5  # between two looks at the file, and at each connection
 LOG_EVERY_S: Final = 60.0  # for each holder; a removed worker reconnects several times a second
 _SPIFFE: Final = "spiffe://"
+_log: Final = logging.getLogger("roost")  # the client library comes without structlog
 
 type Cutoffs = Mapping[str, int]  # by "ROLE/NAME": the latest start of validity (notBefore) that is revoked, in Unix seconds
 
@@ -99,7 +100,7 @@ class RevokedCertificates:
             if cutoff and certificate.not_before <= cutoff:
                 if (now := time.monotonic()) >= self._log_at.get(holder, 0.0):
                     self._log_at[holder] = now + LOG_EVERY_S
-                    get_logger().warning("certificate_revoked", holder=holder)
+                    _log.warning("certificate_revoked", extra={"holder": holder})
                 return True
         return False
 
@@ -111,7 +112,7 @@ class RevokedCertificates:
         try:
             self._cutoffs = merged(self._cutoffs, read_cutoffs(self._path))
         except CannotStart as error:
-            get_logger().error("revocations_not_reloaded", why=str(error))
+            _log.error("revocations_not_reloaded", extra={"why": str(error)})
 
 
 @cache

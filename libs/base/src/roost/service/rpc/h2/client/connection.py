@@ -15,7 +15,7 @@ import grpc
 import ngh2
 
 from roost.service.auth.callers import certificate_names
-from roost.service.auth.revocations import RevokedCertificates, drop_when_revoked
+from roost.service.auth.revocations import PeerCertificate, RevokedCertificates, drop_when_revoked, peer_certificate
 from roost.service.rpc.channels import KEEPALIVE_TIMEOUT_S, MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
 from roost.service.rpc.h2.client.call import ClientCallTransport, NativeResponseStream
 from roost.service.rpc.h2.headers import Header
@@ -99,6 +99,11 @@ class ClientConnection(ClientCallTransport):
     def drop_when_revoked(self, revoked: RevokedCertificates | None) -> None:
         """Fail the open connection and its calls if the server's certificate is revoked, now or later."""
         drop_when_revoked(self._transport, revoked, self._drop)
+
+    @property
+    def certificate(self) -> PeerCertificate | None:
+        """The server's certificate, while the connection is open."""
+        return peer_certificate(self._transport.get_extra_info("peercert"))
 
     def _drop(self) -> None:
         self._is_lost = True
