@@ -6,7 +6,7 @@ import shutil
 import ssl
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, aclosing, asynccontextmanager
+from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
 
 import fork_server
 import grpc
@@ -27,8 +27,10 @@ from roost.cli.enrolment.joined_machine import NODE_FILE
 from roost.cli.enrolment.services import joined_machine_processes
 from roost.cli.enrolment.state import JoinedMachineConfig, StateFolder
 from roost.client import Resumed, RoostClient
+from roost.client.transport import revoked_workers
 from roost.client.transport.channels import CannotConnect, connect
-from roost.client.transport.revoked_workers import RevokedWorkers
+from roost.cluster.errors import RoostError
+from roost.flow.schedulers import SchedulerPool
 from roost.gateway.http.server import http_server
 from roost.service.auth import revocations
 from roost.service.auth.guard import AccessConfig
@@ -151,14 +153,23 @@ def test_a_service_does_not_start_with_a_damaged_list(tmp_path, content):
 
 async def test_a_grpcio_caller_refuses_a_revoked_worker_until_that_has_a_new_certificate(authority, monkeypatch):
     monkeypatch.setattr(revocations, "CHECK_S", 0)
-    workers = RevokedWorkers(None, None, signed(authority, ADA))
+    workers = revoked_workers.RevokedWorkers(SchedulerPool(()), None, signed(authority, ADA))
     async with serving(authority) as address:
-        assert await workers.is_revoked(SERVER.name, address, None) is False
+        assert await workers.check(SERVER.name, address, None) == ""
         revoke(authority, [SERVER])
-        assert await workers.is_revoked(SERVER.name, address, None)
-    assert await workers.is_revoked(SERVER.name, address, None) is None
+        assert await workers.check(SERVER.name, address, None) == revoked_workers.REVOKED
+    assert await workers.check(SERVER.name, address, None) == revoked_workers.UNCHECKED
     async with serving(authority) as address:
-        assert await workers.is_revoked(SERVER.name, address, None) is False
+        assert await workers.check(SERVER.name, address, None) == ""
+    await workers.close()
+
+
+async def short_answer_from(scheduler, tls):
+    """Return the worker that has answered, or "" if none has."""
+    async with RoostClient(scheduler, tls=tls) as client:
+        with suppress(RoostError):
+            return (await client.generate_text("slow", "Once", max_tokens=1, timeout_s=3)).worker_id
+    return ""
 
 
 async def worker_left(scheduler, tls):
@@ -175,7 +186,7 @@ def roost(*words):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs the address 127.0.0.2")
-def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_over(tmp_path):
+def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_over(tmp_path, monkeypatch):
     cluster, models = tmp_path / "cluster", tmp_path / "models.toml"
     models.write_text(MODELS)
     ports = {name: free_port() for name in ("join", "coordinator", "gossip", "sidecar")} | {"gateway": free_gateway_port()}
@@ -244,6 +255,8 @@ def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_ov
             eventually(lambda: live_workers()["sold"] == 3)
             assert roost("nodes", "remove", "sold", f"--dir={cluster}")
             assert [each.result() for each in moves] == ["sold", "sold"]
+            monkeypatch.setattr(revoked_workers, "CALL_DELAY_S", HANG_TIMEOUT_S)
+            assert asyncio.run(short_answer_from(schedulers[1], outside)) != "sold"
             eventually(lambda: live_workers() == {"kept": 1})
         assert client.post(url, json=body | {"max_tokens": 2}).headers["x-roost-worker"] == "kept"
 

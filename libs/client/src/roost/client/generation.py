@@ -40,9 +40,11 @@ from roost.flow.stream_events import Started
 from roost.flow.worker_failures import FailureKind, failure_kind_of
 from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk
+from roost.service.auth.revocations import PeerCertificate
 from roost.service.errors import RemoteError, from_rpc_error, retry_after_s
 from roost.service.rpc.channels import HEARTBEATS_KEY
 from roost.v1 import worker_pb2
+lazy from roost.service.rpc.h2.client.connection import ClientConnection  # the library alone is installed without ngh2
 
 GRACE_S = 0.5  # added to the gRPC deadline, so that the flow's own timer fires first
 LAG_S: Final = 0.1  # a timer this late means that this process was paused, not that the peer was silent
@@ -50,7 +52,6 @@ END_TIMEOUT_S = 1.0  # how long a worker gets to end the call after its completi
 
 _GENERATE: Final = "/roost.v1.Worker/Generate"
 _FORWARD: Final = "/roost.v1.Worker/Forward"
-_REVOKED: Final = "its certificate is revoked"
 _WITH_HEARTBEATS: Final = ((HEARTBEATS_KEY, "1"),)
 _MOBILITIES: Final = {each.value: each for each in Mobility}
 
@@ -98,7 +99,9 @@ class WorkerCall:
         self._call = call
         self._address = call.decision.worker_address
         self._request = request
-        self._is_revoked = False
+        self._connection: ClientConnection | None = None  # if the worker has dialled out
+        self._certificate: PeerCertificate | None = None  # which only such a connection shows
+        self._why_left = ""
 
     async def events(self) -> AsyncGenerator[_ClientEvent]:  # noqa: C901, PLR0912 - one generator, since another would cost every token
         """Call the worker and yield its response events. The last says whether the worker finished, rejected the request, or was lost."""
@@ -112,13 +115,13 @@ class WorkerCall:
         try:
             async with channels.lease(worker_id, self._address) as channel:
                 revoked = channels.revoked
-                if revoked is not None and await revoked.is_revoked(worker_id, self._address, channel) is not False:
-                    yield WorkerLost(_REVOKED)
+                if revoked is not None and not await self._may_call(channel, revoked):
+                    yield WorkerLost(self._why_left)
                     return
                 watch = None
                 try:
                     call = self._start(channel)
-                    watch = None if revoked is None else asyncio.create_task(self._cancel_when_revoked(call, channel, revoked))
+                    watch = None if revoked is None else asyncio.create_task(self._cancel_when_revoked(call, revoked))
                     while isinstance(response := await call.read(), worker_pb2.GenerateResponse):
                         if response.mobility:
                             self._flow.mobility = _MOBILITIES.get(response.mobility, Mobility.NONE)
@@ -136,9 +139,9 @@ class WorkerCall:
                     may_be_rotated = is_token_rejected(error) and (response is not None or token != channels.direct.token_version())
                     yield WorkerLost("the token that opened the call was revoked") if may_be_rotated else event_from_error(error)
                 except asyncio.CancelledError:
-                    if not (self._is_revoked and (task := asyncio.current_task()) and not task.cancelling()):
+                    if not (self._why_left and (task := asyncio.current_task()) and not task.cancelling()):
                         raise
-                    yield WorkerLost(_REVOKED)
+                    yield WorkerLost(self._why_left)
                 finally:
                     if watch is not None:
                         watch.cancel()
@@ -147,10 +150,24 @@ class WorkerCall:
         except CannotConnect as error:
             yield WorkerLost(str(error))
 
-    async def _cancel_when_revoked(self, call: GenerateCall, channel: grpc.aio.Channel, revoked: RevokedWorkers) -> None:
-        await revoked.wait_revoked(self._call.decision.worker_id, self._address, channel)
+    async def _may_call(self, channel: grpc.aio.Channel, revoked: RevokedWorkers) -> bool:
+        self._connection = getattr(channel, "connection", None)
+        self._certificate = None if self._connection is None else self._connection.certificate
+        if why := await revoked.check(self._call.decision.worker_id, self._address, self._certificate):
+            self._leave(why)
+        return not why
+
+    async def _cancel_when_revoked(self, call: GenerateCall, revoked: RevokedWorkers) -> None:
+        if why := await revoked.watch(self._call.decision.worker_id, self._address, self._certificate, call.done):
+            self._leave(why)
+            call.cancel()  # grpcio then raises CancelledError in the reader
+
+    def _leave(self, why: str) -> None:
+        """Give up the connection to a revoked worker, so that a machine that has joined under its name gets a new one."""
+        self._why_left = why
         self._channels.direct.forget(self._address)
-        self._is_revoked = call.cancel()  # grpcio then raises CancelledError in the reader
+        if self._connection is not None:
+            self._connection.close()
 
     def _doubt_connection(self, error: grpc.aio.AioRpcError) -> None:
         if is_transport_failure(error) and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:

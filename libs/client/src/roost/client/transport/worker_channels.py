@@ -130,6 +130,8 @@ class WorkerChannels:
         if self._dialled is not None:
             await self._dialled.close()
         await self.direct.close()
+        if self.revoked is not None:
+            await self.revoked.close()
 
     async def _keep_probing(self, worker_id: str, probe: _Probe) -> None:
         clock = asyncio.get_running_loop().time
