@@ -60,7 +60,8 @@ ReportProgress = Callable[[str], None]
 
 async def run_trial(models: Path | None, model: str, report: ReportProgress) -> GpuTrial:
     """Load `model` (default: the smallest) to test the GPUs, reporting progress through `report`. Raises InvalidField or UnknownModel."""
-    with tempfile.TemporaryDirectory(prefix="roost-doctor-") as folder:
+    # A thread of the stopped worker may still write there.
+    with tempfile.TemporaryDirectory(prefix="roost-doctor-", ignore_cleanup_errors=True) as folder:
         catalogue, spec = _trial_catalogue(models, model, Path(folder, "models.toml"))
         settings = read_settings(WorkerSettings, {**_STANDALONE, "models": str(catalogue)})
         configure("worker", verbose=False, log_format="json", log_file=Path(folder, "worker.log"))
