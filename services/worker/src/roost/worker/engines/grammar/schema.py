@@ -140,10 +140,15 @@ class _Grammar:
 
     def _array(self, schema: Schema) -> str:
         items = schema.get("prefixItems", schema.get("items", True))
+        least, most = _bounds(schema, "minItems", "maxItems")
         if isinstance(items, list):
-            inside = ' "," space '.join(f"{self.rule_for(each)} space" for each in items)
+            listed = [f"{self.rule_for(each)} space" for each in items[:most]]
+            if (missing := least - len(listed)) > 0:
+                later = schema.get("items" if "prefixItems" in schema else "additionalItems", True)
+                listed.append(self._listed(self.rule_for(later), missing, missing))
+            inside = ' "," space '.join(listed)
         else:
-            inside = "" if items is False else self._listed(self.rule_for(items), *_bounds(schema, "minItems", "maxItems"))
+            inside = "" if items is False and not least else self._listed(self.rule_for(items), least, most)
         return f'"[" space {inside} "]"'
 
     def _listed(self, item: str, least: int, most: int | None) -> str:
@@ -179,7 +184,8 @@ def _bounds(schema: Schema, lower: str, upper: str) -> tuple[int, int | None]:
 
 def _string(schema: Schema) -> str:
     pattern = schema.get("pattern") or _FORMATS.get(schema.get("format", ""))
-    inside = matching(pattern) if pattern else repeated("char", *_bounds(schema, "minLength", "maxLength"))
+    lengths = _bounds(schema, "minLength", "maxLength")
+    inside = matching(pattern, *lengths) if pattern else repeated("char", *lengths)
     return f'"\\"" {inside} "\\""'
 
 

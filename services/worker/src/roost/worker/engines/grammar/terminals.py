@@ -2,11 +2,13 @@
 
 import json
 import re
-from collections.abc import Iterable
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
 from re import _parser  # type: ignore[attr-defined]  # the standard library has no public parser of its patterns
 from typing import Any, Final
 
 MAX_INTEGER: Final = 10**20 - 1  # where every range stops; 64 bits fit
+MAX_NARROWED: Final = 1000  # characters of a string whose pattern is narrowed; llama.cpp rejects 2,000 repetitions
 MAX_PATTERN_CHARACTERS: Final = 10_000
 
 _SINGLE_PART: Final = re.compile(r"\w+|\[[^\]]*\]")
@@ -67,14 +69,61 @@ def _digits(least: str, most: str) -> str:
     return one_of([_digits(least, f"{first}{'9' * rest}"), *between, _digits(f"{last}{'0' * rest}", most)])
 
 
-def matching(pattern: str) -> str:
-    """Return the GBNF for the inside of a JSON string that matches a pattern whole, and so also contains a match. Raises ValueError."""
+def matching(pattern: str, least: int, most: int | None) -> str:
+    """Return the GBNF for the inside of a JSON string that matches a pattern whole, and has `least` to `most` characters.
+
+    Raises ValueError.
+    """
     if len(pattern) > MAX_PATTERN_CHARACTERS:
         raise ValueError(f"a pattern has more than {MAX_PATTERN_CHARACTERS:,} characters")
     try:
-        return _sequence(_parser.parse(pattern))
+        parsed = _parser.parse(pattern)
     except re.PatternError as error:
         raise ValueError(f"the pattern {pattern!r:.80} is not valid: {error}") from None
+    shortest, longest = parsed.getwidth()
+    if shortest < least or (most is not None and longest > most):
+        parsed = _within_lengths(pattern, least, most)
+    return _sequence(parsed)
+
+
+def _within_lengths(pattern: str, least: int, most: int | None) -> Any:
+    """Parse a pattern, and narrow its repetitions until all its matches have these lengths. Raises ValueError."""
+
+    def narrowed(floor: int, cap: int) -> Any:
+        """Have the widest repetition repeat at least `floor` times, and each at most `cap` times where it may."""
+        parsed = _parser.parse(pattern)
+        repetitions = list(_repetitions(parsed))
+        widest = max(repetitions, key=lambda each: each[0][each[1]][1][1], default=None)
+        for repetition in repetitions:
+            parts, at = repetition
+            kind, (fewest, greatest, inner) = parts[at]
+            fewest = min(greatest, max(fewest, floor)) if repetition is widest else fewest
+            parts[at] = kind, (fewest, max(fewest, min(greatest, cap)), inner)
+        return parsed
+
+    floor = bisect_left(range(MAX_NARROWED), least, key=lambda count: narrowed(count, 0).getwidth()[0])
+    cap = _parser.MAXREPEAT
+    if most is not None:
+        longest = min(most, max(least, MAX_NARROWED))
+        cap = bisect_right(range(MAX_NARROWED), longest, key=lambda count: narrowed(floor, count).getwidth()[1]) - 1
+    if cap < 0 or (parsed := narrowed(floor, cap)).getwidth()[0] < least:
+        raise ValueError("a string's pattern or format does not fit its minLength and maxLength")
+    return parsed
+
+
+def _repetitions(parts: Any) -> Iterator[tuple[Any, int]]:
+    """Yield each repetition of a parsed pattern, as its sequence and its place in that, for the caller to change."""
+    parts.width = None  # the parser has cached a group's
+    for at, (kind, value) in enumerate(parts):
+        match str(kind):
+            case "MAX_REPEAT" | "MIN_REPEAT":
+                yield parts, at
+                yield from _repetitions(value[2])
+            case "SUBPATTERN":
+                yield from _repetitions(value[3])
+            case "BRANCH":
+                for branch in value[1]:
+                    yield from _repetitions(branch)
 
 
 def _sequence(parts: Iterable[tuple[object, Any]]) -> str:
@@ -92,7 +141,7 @@ def _part(kind: str, value: Any) -> str:
         case "BRANCH":
             return one_of(map(_sequence, value[1]))
         case "SUBPATTERN":
-            return f"({_sequence(value[3])})"
+            return _sequence(value[3])
         case "MAX_REPEAT" | "MIN_REPEAT":
             least, most, parts = value
             return repeated(_sequence(parts), least, None if most == _parser.MAXREPEAT else most)
