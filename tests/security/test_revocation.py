@@ -6,7 +6,7 @@ import shutil
 import ssl
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
+from contextlib import ExitStack, aclosing, asynccontextmanager
 
 import fork_server
 import grpc
@@ -164,12 +164,11 @@ async def test_a_grpcio_caller_refuses_a_revoked_worker_until_that_has_a_new_cer
     await workers.close()
 
 
-async def short_answer_from(scheduler, tls):
-    """Return the worker that has answered, or "" if none has."""
+async def short_answers_from(scheduler, tls):
+    """Send a burst of short requests, and return the workers that have answered."""
     async with RoostClient(scheduler, tls=tls) as client:
-        with suppress(RoostError):
-            return (await client.generate_text("slow", "Once", max_tokens=1, timeout_s=3)).worker_id
-    return ""
+        calls = (client.generate_text("slow", "Once", max_tokens=1, timeout_s=3) for _ in range(3))
+        return {each.worker_id for each in await asyncio.gather(*calls, return_exceptions=True) if not isinstance(each, RoostError)}
 
 
 async def worker_left(scheduler, tls):
@@ -256,7 +255,7 @@ def test_a_removed_machine_that_keeps_running_is_cut_off_and_its_stream_fails_ov
             assert roost("nodes", "remove", "sold", f"--dir={cluster}")
             assert [each.result() for each in moves] == ["sold", "sold"]
             monkeypatch.setattr(revoked_workers, "CALL_DELAY_S", HANG_TIMEOUT_S)
-            assert asyncio.run(short_answer_from(schedulers[1], outside)) != "sold"
+            assert "sold" not in asyncio.run(short_answers_from(schedulers[1], outside))
             eventually(lambda: live_workers() == {"kept": 1})
         assert client.post(url, json=body | {"max_tokens": 2}).headers["x-roost-worker"] == "kept"
 

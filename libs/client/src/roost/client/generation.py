@@ -17,7 +17,7 @@ from roost.client.codec import (
 )
 from roost.client.failover_check import FailoverCheck
 from roost.client.forwarding import Forward, chunk_from_wire
-from roost.client.results import Accepted, Completed, Decision, Event, Progress, Scheduled, Token
+from roost.client.results import Accepted, Completed, Decision, Event, Plane, Progress, Scheduled, Token
 from roost.client.transport.channels import CannotConnect
 from roost.client.transport.cluster_caller import (
     describe_transport_error,
@@ -135,6 +135,9 @@ class WorkerCall:
                             yield step
                     yield WorkerLost("it ended the call without a completion")
                 except grpc.aio.AioRpcError as error:
+                    if self._why_left:
+                        yield WorkerLost(self._why_left)
+                        return
                     self._doubt_connection(error)
                     may_be_rotated = is_token_rejected(error) and (response is not None or token != channels.direct.token_version())
                     yield WorkerLost("the token that opened the call was revoked") if may_be_rotated else event_from_error(error)
@@ -153,7 +156,11 @@ class WorkerCall:
     async def _may_call(self, channel: grpc.aio.Channel, revoked: RevokedWorkers) -> bool:
         self._connection = getattr(channel, "connection", None)
         self._certificate = None if self._connection is None else self._connection.certificate
-        if why := await revoked.check(self._call.decision.worker_id, self._address, self._certificate):
+        decision = self._call.decision
+        # A coordinator routes to no removed worker, but an old connection may still lead to one.
+        if decision.plane is not Plane.CENTRAL or self._connection is not None:
+            await revoked.wait_for_answer(decision.worker_id)
+        if why := await revoked.check(decision.worker_id, self._address, self._certificate):
             self._leave(why)
         return not why
 
@@ -167,7 +174,7 @@ class WorkerCall:
         self._why_left = why
         self._channels.direct.forget(self._address)
         if self._connection is not None:
-            self._connection.close()
+            self._connection.drop()
 
     def _doubt_connection(self, error: grpc.aio.AioRpcError) -> None:
         if is_transport_failure(error) and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:

@@ -6,9 +6,9 @@ revoked, the certificate shows whether the worker has joined again since. grpcio
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import grpc
 
@@ -18,18 +18,28 @@ from roost.flow.schedulers import SchedulerPool
 from roost.service.auth.revocations import PeerCertificate, peer_certificate, revoked_by
 from roost.service.rpc.tls_diagnosis import certificate_at
 from roost.service.tls import TlsFiles
-from roost.v1.scheduler_pb2 import PLANE_CENTRAL, GetRevocationRequest, GetRevocationResponse
+from roost.v1.scheduler_pb2 import PLANE_CENTRAL, GetRevocationRequest
 from roost.v1.scheduler_pb2_grpc import SchedulerStub
 
 POLL_S: Final = 2.0  # between two questions about a worker that is being called
 CALL_DELAY_S: Final = 0.25  # the most that a call waits for the schedulers, if its worker has not been called lately
 ASK_TIMEOUT_S: Final = 3.0
-ASKED_SIDECARS: Final = 2  # one may be on the removed machine
+ASKED_SCHEDULERS: Final = 3  # at a time; one may be on the removed machine
+SKIP_S: Final = 6.0  # a scheduler that has not answered, so that others are asked and no call waits for it
 HANDSHAKES: Final = 3  # that may fail before a worker is refused; a removed one must not get by through refusing them
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 
 REVOKED: Final = "its certificate is revoked"
 UNCHECKED: Final = "an earlier certificate of its name is revoked, and its present one could not be checked"
+
+
+class _Question(NamedTuple):
+    """One round of asking the schedulers about a worker. Calls wait for its answer until `wait_until`."""
+
+    task: asyncio.Task[None]
+    is_answered: asyncio.Event
+    asked_at: float
+    wait_until: float
 
 
 class RevokedWorkers:
@@ -44,19 +54,21 @@ class RevokedWorkers:
         self._tls = tls
         self._own_list = revoked_by(tls.authority)
         self._cutoffs: dict[str, int] = {}  # by worker, as schedulers have given them
-        self._asked_at: dict[str, float] = {}
-        self._refreshes: dict[str, asyncio.Task[None]] = {}  # the latest of each worker
+        self._questions: dict[str, _Question] = {}  # the latest about each worker
+        self._skipped_until: dict[Target, float] = {}
         self._handshakes: dict[tuple[str, int], asyncio.Task[str]] = {}  # by address and cutoff; only those that passed are kept
+
+    async def wait_for_answer(self, worker_id: str) -> None:
+        """Give the schedulers a moment to say whether the worker is revoked, unless they have been asked lately."""
+        question = self._ask_if_due(worker_id)
+        if not question.is_answered.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(question.wait_until):
+                    await question.is_answered.wait()
 
     async def check(self, worker_id: str, address: str, certificate: PeerCertificate | None) -> str:
         """Return why the worker must not be called, or ""."""
-        now, asked_at = asyncio.get_running_loop().time(), self._asked_at.get(worker_id, -math.inf)
-        refresh = self._refreshes.get(worker_id)
-        if now - asked_at >= POLL_S and (refresh is None or refresh.done()):
-            self._asked_at[worker_id] = now
-            self._refreshes[worker_id] = asyncio.create_task(self._refresh(worker_id))
-            if now - asked_at > 2 * POLL_S:
-                await asyncio.wait({self._refreshes[worker_id]}, timeout=CALL_DELAY_S)
+        self._ask_if_due(worker_id)
         cutoff = max(self._cutoffs.get(worker_id, 0), self._own_list.cutoff(f"worker/{worker_id}") if self._own_list else 0)
         if not cutoff:
             return ""
@@ -79,7 +91,7 @@ class RevokedWorkers:
 
     async def close(self) -> None:
         """End the questions and handshakes that are under way."""
-        if running := {task for task in (*self._refreshes.values(), *self._handshakes.values()) if task.cancel()}:
+        if running := {task for task in (*(each.task for each in self._questions.values()), *self._handshakes.values()) if task.cancel()}:
             await asyncio.wait(running)
 
     async def _check_by_handshake(self, address: str, cutoff: int) -> str:
@@ -92,27 +104,38 @@ class RevokedWorkers:
                 return "" if certificate is not None and certificate.not_before > cutoff else REVOKED
         return UNCHECKED
 
-    async def _refresh(self, worker_id: str) -> None:
-        """Ask for the worker's cutoff. A coordinator's answer replaces the known one, whereas a sidecar's can only increase it."""
-        configured = self._schedulers.coordinators
-        responses = await self._ask(configured, worker_id)
-        if central := [each.cutoff for each in responses.values() if each.plane == PLANE_CENTRAL]:
-            self._cutoffs[worker_id] = max(central)
-        else:
-            responses |= await self._ask([each for each in self._schedulers if each not in configured][:ASKED_SIDECARS], worker_id)
-            self._cutoffs[worker_id] = max([self._cutoffs.get(worker_id, 0), *(each.cutoff for each in responses.values())])
-        for scheduler, response in responses.items():
-            if response.cutoff < self._cutoffs[worker_id]:  # it would go on routing to the removed worker, as that one's own sidecar does
-                self._schedulers.record_failure(scheduler, asyncio.get_running_loop().time())
+    def _ask_if_due(self, worker_id: str) -> _Question:
+        now, last = asyncio.get_running_loop().time(), self._questions.get(worker_id)
+        if last is not None and (now < last.asked_at + POLL_S or not last.task.done()):
+            return last
+        is_stale = last is None or now > last.asked_at + 2 * POLL_S
+        is_answered = asyncio.Event()
+        task = asyncio.create_task(self._ask(worker_id, is_answered))
+        self._questions[worker_id] = question = _Question(task, is_answered, now, now + CALL_DELAY_S if is_stale else now)
+        return question
 
-    async def _ask(self, schedulers: Iterable[Target], worker_id: str) -> dict[Target, GetRevocationResponse]:
-        responses: dict[Target, GetRevocationResponse] = {}
+    async def _ask(self, worker_id: str, is_answered: asyncio.Event) -> None:
+        """Ask for the worker's cutoff. A coordinator's answer replaces the known one, whereas a sidecar's can only increase it."""
+        clock = asyncio.get_running_loop().time
+        answers: dict[Target, int] = {}
 
         async def ask(scheduler: Target) -> None:
-            with suppress(grpc.aio.AioRpcError):  # a running response needs no scheduler
+            try:
                 async with self._to_schedulers.lease(str(scheduler)) as channel:
-                    request = GetRevocationRequest(worker_id=worker_id)
-                    responses[scheduler] = await SchedulerStub(channel).GetRevocation(request, timeout=ASK_TIMEOUT_S)
+                    response = await SchedulerStub(channel).GetRevocation(GetRevocationRequest(worker_id=worker_id), timeout=ASK_TIMEOUT_S)
+            except grpc.aio.AioRpcError:  # a running response needs no scheduler
+                self._skipped_until[scheduler] = clock() + SKIP_S
+                return
+            answers[scheduler] = response.cutoff
+            if response.plane == PLANE_CENTRAL:
+                self._cutoffs[worker_id] = response.cutoff
+                is_answered.set()
 
-        await asyncio.gather(*map(ask, schedulers))
-        return responses
+        responsive = [each for each in self._schedulers if self._skipped_until.get(each, -math.inf) <= clock()]
+        await asyncio.gather(*map(ask, responsive[:ASKED_SCHEDULERS]))
+        if not is_answered.is_set():
+            self._cutoffs[worker_id] = max([self._cutoffs.get(worker_id, 0), *answers.values()])
+            is_answered.set()
+        for scheduler, cutoff in answers.items():
+            if cutoff < self._cutoffs[worker_id]:  # it would go on routing to the removed worker, as that one's own sidecar does
+                self._schedulers.record_failure(scheduler, clock())

@@ -68,4 +68,4 @@ def describe_mismatch(begun_by: str, continued_by: str) -> str:
 
 def too_slow_reason(tokens: int, seconds: float) -> str:
     """Build the message that tells a client why its output may differ after a failover: rebuilding the exact KV cache was too slow."""
-    return f"replaying {tokens} tokens one by one would take about {seconds:.1f} s; set resume_policy EXACT to force it"
+    return f"replaying {tokens} tokens one by one would take about {seconds:.1f} s; ask for an exact resume to force it"

@@ -53,6 +53,7 @@ class ClientConnection(ClientCallTransport):
         self.on_retired = on_retired
         self.on_lost = on_lost
         self.names: tuple[bytes, ...] = ()  # in the server's certificate
+        self.certificate: PeerCertificate | None = None
         self._closes_when_idle = False
         self._pong = asyncio.Event()
         self._pseudo_headers = ((b":method", b"POST"), (b":scheme", scheme.encode()), (b":authority", authority.encode()))
@@ -98,14 +99,10 @@ class ClientConnection(ClientCallTransport):
 
     def drop_when_revoked(self, revoked: RevokedCertificates | None) -> None:
         """Fail the open connection and its calls if the server's certificate is revoked, now or later."""
-        drop_when_revoked(self._transport, revoked, self._drop)
+        drop_when_revoked(self._transport, revoked, self.drop)
 
-    @property
-    def certificate(self) -> PeerCertificate | None:
-        """The server's certificate, while the connection is open."""
-        return peer_certificate(self._transport.get_extra_info("peercert"))
-
-    def _drop(self) -> None:
+    def drop(self) -> None:
+        """Fail the connection and its calls at once."""
         self._is_lost = True
         self.is_usable = False
         self._transport.abort()
@@ -117,6 +114,7 @@ class ClientConnection(ClientCallTransport):
         self._transport.set_write_buffer_limits(WRITE_CHUNK_BYTES)
         limit_backoff(transport.get_extra_info("socket"))
         self.names = certificate_names(transport.get_extra_info("peercert") or {})
+        self.certificate = peer_certificate(transport.get_extra_info("peercert"))
         self._h2.initiate_connection(_SETTINGS)
         self._h2.set_local_window_size(CONNECTION_WINDOW_BYTES)
         self._keepalive = Keepalive(self._ping, self._transport.abort, KEEPALIVE_TIMEOUT_S)
@@ -132,7 +130,7 @@ class ClientConnection(ClientCallTransport):
         try:
             self._h2.receive_data(data)
         except ngh2.NGH2Error:
-            self._drop()
+            self.drop()
             return
         self._is_flush_due = True  # flush once, after all events
         for event in self._h2.events():
