@@ -209,6 +209,7 @@ async def test_a_signal_makes_a_sidecar_leave_and_exit_cleanly(tmp_path: Path) -
         await made.start("worker-1")
         await made.start("worker-2")
         await made.await_members("worker-1", status("worker-2", MemberStatus.ALIVE))
+        await made.await_members("worker-2", status("worker-1", MemberStatus.ALIVE))  # or it has nobody to tell
         made.sidecars["worker-2"].process.send_signal(signal.SIGTERM)
         await made.await_members("worker-1", status("worker-2", MemberStatus.LEFT))
         assert await made.sidecars["worker-2"].ended() == 0
