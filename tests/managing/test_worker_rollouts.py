@@ -13,7 +13,7 @@ from secured_cluster import Cluster, clean_environment, run, wait_until
 from unique_ports import free_port
 
 from roost.cluster.readiness import READY_SERVICE
-from roost.service.health_probe import is_serving
+from roost.service.health_call import check_health
 from roost.service.process.rollout import MARK
 
 pytestmark = pytest.mark.slow
@@ -40,7 +40,7 @@ class Pods(Cluster):
     def worker(self, name, *flags):
         flags = flags or (f"--coordinator-port={self.ports['coordinator']}",)
         self.pod("worker", name, f"--node-id={name}", "--models=models.toml", f"--state-dir={name}", f"--models-dir={name}", *flags)
-        wait_until(lambda: is_serving(self.address(name), "", HANG_TIMEOUT_S, None))
+        wait_until(lambda: check_health(self.address(name), deadline_s=HANG_TIMEOUT_S).is_serving)
 
     def terminate(self, name):
         (self.folder / name / MARK).touch()
@@ -52,7 +52,7 @@ class Pods(Cluster):
         self.worker(name, *flags)
 
     def is_ready(self, name):
-        return is_serving(self.address(name), READY_SERVICE, HANG_TIMEOUT_S, None)
+        return check_health(self.address(name), service=READY_SERVICE, deadline_s=HANG_TIMEOUT_S).is_serving
 
     def roost(self, *words, scheduler="coordinator"):
         return run("roost.cli", *words, "--coordinator", self.address(scheduler), environment=clean_environment(), folder=self.folder)
@@ -248,7 +248,7 @@ def test_an_undo_during_a_trial_and_a_bad_edit_after_it_leave_the_last_replica_u
 def test_a_gateway_is_ready_only_with_its_keys_and_stops_only_once_its_records_are_stored(pods):
     port, http_port = free_port(), free_port()
     pods.pod("gateway", "gateway", f"--cluster=127.0.0.1:{port}", f"--http-port={http_port}", "--require-keys", "--state-dir=gateway")
-    assert is_serving(pods.address("gateway"), "", HANG_TIMEOUT_S, None)
+    assert check_health(pods.address("gateway"), deadline_s=HANG_TIMEOUT_S).is_serving
     assert not pods.is_ready("gateway")
 
     def start_coordinator():

@@ -1,7 +1,6 @@
 """Create a cluster's certificate authority (CA), and sign certificates that name a role such as worker or operator."""
 
 import datetime as dt
-import fcntl
 import ipaddress
 import os
 import re
@@ -17,6 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+lazy from filelock import lock_descriptor
 
 from roost.cluster.errors import InvalidField
 from roost.service.auth.revocations import Cutoffs, cutoffs_text, merged, read_cutoffs, revocations_file
@@ -159,7 +159,7 @@ def _revocations(folder: Path) -> Iterator[dict[str, int]]:
     """Lock the CA's list, and save the block's changes to it."""
     file = load_authority(folder).revocations
     with (folder / f"{AUTHORITY}.key").open("rb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        lock_descriptor(lock.fileno())
         yield (cutoffs := read_revocations(file))
         replace_file(file, cutoffs_text(cutoffs), SHARED)
 

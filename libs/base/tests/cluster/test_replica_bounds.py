@@ -32,6 +32,10 @@ def test_replicas_are_kept_during_the_minutes_that_match_a_cron_pattern(pattern:
     assert {copies.at_least_at(seconds(when)) for when in outside} == {0}
 
 
+def test_a_date_that_no_year_has_never_matches() -> None:
+    assert ReplicaBounds(2, 0, ("* * 31 2 *",)).at_least_at(seconds(MONDAY)) == 0
+
+
 def test_without_a_schedule_replicas_are_always_kept() -> None:
     [model] = parse_catalogue(ENTRY + "min_copies = 1\nmax_copies = 3\ncold_start_worth_s = 60", "models.toml").catalogue_models(
         seconds(MONDAY)
@@ -48,10 +52,10 @@ def test_without_a_schedule_replicas_are_always_kept() -> None:
         ('keep_warm = ["* * * * *"]', "models.a.keep_warm: .*min_copies"),
         ("min_copies = 1\nkeep_warm = 5", "models.a.keep_warm: must be a list"),
         ('min_copies = 1\nkeep_warm = ["8-17"]', "models.a.keep_warm: has '8-17'; a pattern has five fields"),
-        ('min_copies = 1\nkeep_warm = ["* 8-25 * * *"]', "models.a.keep_warm: has '8-25' as hour.*0-23"),
-        ('min_copies = 1\nkeep_warm = ["* 17-8 * * *"]', "models.a.keep_warm: has '17-8' as hour.*0-23"),
-        ('min_copies = 1\nkeep_warm = ["* * * * noon"]', "models.a.keep_warm: has 'noon' as day of the week"),
-        ('min_copies = 1\nkeep_warm = ["*/0 * * * *"]', "models.a.keep_warm: has '[*]/0' as minute"),
+        ('min_copies = 1\nkeep_warm = ["* 8-25 * * *"]', "models.a.keep_warm: .*8-25.*Bad hour"),
+        ('min_copies = 1\nkeep_warm = ["* 17-8 * * *"]', "models.a.keep_warm: .*17-8.*Bad hour"),
+        ('min_copies = 1\nkeep_warm = ["* * * * noon"]', "models.a.keep_warm: .*noon.*Bad day-of-week"),
+        ('min_copies = 1\nkeep_warm = ["*/0 * * * *"]', "models.a.keep_warm: .*Bad minute"),
         ("cold_start_worth_s = -1", "models.a.cold_start_worth_s: must be 0-"),
         ("min_copys = 1", "models.a.min_copys: is not a key of a model; did you mean min_copies"),
     ],

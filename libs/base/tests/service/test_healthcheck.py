@@ -9,10 +9,8 @@ import pytest
 from certificates import NEEDS_OPENSSL, files_of, make_certificates
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import HealthServicer
-from hang_timeout import HANG_TIMEOUT_S
 
 from roost.service.health_call import check_health
-from roost.service.health_probe import is_serving
 from roost.service.healthcheck import DEADLINE_S, main
 from roost.service.rpc.server_tls import server_credentials
 
@@ -54,16 +52,6 @@ def test_a_single_service_can_be_checked(server: tuple[str, HealthServicer]) -> 
     assert check_health(target, service="roost.v1.Nothing", deadline_s=DEADLINE_S).status == "NOT_FOUND"
 
 
-def test_the_fast_check_passes_only_for_serving(server: tuple[str, HealthServicer], dead_address: str) -> None:
-    target, health = server
-    health.set("", SERVING)
-    health.set("roost.v1.Worker", NOT_SERVING)
-    assert is_serving(target, "", 30.0)
-    assert not is_serving(target, "roost.v1.Worker", 30.0)
-    assert not is_serving(target, "roost.v1.Nothing", 30.0)
-    assert not is_serving(dead_address, "", 30.0)
-
-
 @NEEDS_OPENSSL
 def test_a_mutual_tls_server_is_checked_with_the_certificates_from_the_environment(tmp_path: Path) -> None:
     make_certificates(tmp_path)
@@ -75,9 +63,7 @@ def test_a_mutual_tls_server_is_checked_with_the_certificates_from_the_environme
     server.start()
     try:
         target, client_tls = f"localhost:{port}", files_of(tmp_path, "client")
-        assert client_tls.authority is not None
-        assert is_serving(target, "", HANG_TIMEOUT_S, (client_tls.authority, client_tls.certificate, client_tls.key))
-        assert not is_serving(target, "", HANG_TIMEOUT_S, (client_tls.authority, None, None))
+        assert main([target, "--tls-authority", str(client_tls.authority)], {}) == 1
         files = {f"ROOST_TLS_{name.upper()}": str(getattr(client_tls, name)) for name in ("authority", "certificate", "key")}
         assert main([target], files) == 0
         assert main([target], {name: f'"{path}"' for name, path in files.items()}) == 0  # as `docker run --env-file` has them

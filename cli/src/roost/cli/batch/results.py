@@ -1,12 +1,13 @@
 """The output file of a batch. It is also its only record of progress: an item is done once its row is there."""
 
-import fcntl
 import json
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, Final
+
+lazy from filelock import lock_descriptor
 
 from roost.cli.batch.lines import BatchItem
 from roost.cluster.errors import InvalidField
@@ -63,10 +64,8 @@ def open_results(path: Path, items: Sequence[BatchItem], *, retries_failed: bool
 def _locked(path: Path, mode: str) -> Iterator[BinaryIO]:
     file: BinaryIO
     with path.open(mode) as file:  # type: ignore[assignment]  # the mode is binary
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise InvalidField("output", f"{path} is being written by another `roost batch`") from None
+        if not lock_descriptor(file.fileno(), blocking=False):
+            raise InvalidField("output", f"{path} is being written by another `roost batch`")
         yield file
 
 

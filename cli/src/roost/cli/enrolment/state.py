@@ -1,7 +1,6 @@
 """The private state folders of `roost init` and `roost join`: saved settings, the list of tokens and machines, and the audit log."""
 
 import datetime as dt
-import fcntl
 import json
 import os
 import stat
@@ -13,6 +12,7 @@ from typing import Final
 
 from cryptography import x509
 from pydantic import BaseModel, ValidationError
+lazy from filelock import lock_descriptor
 
 from roost.cli.certificates import AUTHORITY, SECRET_MODE, replace_file
 from roost.cli.enrolment.join_token import pin_of
@@ -128,7 +128,7 @@ class StateFolder:
         Changes are saved when the `with` block ends without an exception.
         """
         with os.fdopen(open_file(self.path / "registry.lock", os.O_WRONLY, SECRET_MODE), "w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            lock_descriptor(lock.fileno())
             registry = self.read("registry.json", NodeRegistry) or NodeRegistry()
             before = registry.model_dump_json()
             yield registry

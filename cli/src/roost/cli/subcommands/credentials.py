@@ -1,5 +1,6 @@
 """`roost certs` and `roost token`: create TLS certificates and bearer tokens."""
 
+import json
 import os
 from pathlib import Path
 from typing import Annotated, Final
@@ -9,7 +10,7 @@ import typer
 from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, make_authority, revoke, sign
 from roost.cli.options import examples
 from roost.cli.runner import print_secret, print_stderr, run
-from roost.cluster.encodings import appended_line
+from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_worker_name
 from roost.service.auth.roles import Role
@@ -121,5 +122,11 @@ def token(
 
 
 def _append_line(path: Path, line: str) -> None:
+    """Append a line in the file's own encoding and byte order, after any unfinished last line."""
     with os.fdopen(open_file(path, os.O_RDWR | os.O_APPEND, SECRET_MODE), "r+b") as file:
-        file.write(appended_line(file.read(), line))
+        content = file.read()
+        encoding = json.detect_encoding(content).removesuffix("-sig")
+        if encoding in {"utf-16", "utf-32"}:  # these codecs would write another byte-order mark
+            encoding += "-le" if content.startswith(b"\xff") else "-be"
+        last_line = decoded(content, "replace").rpartition("\n")[2]
+        file.write((f"\n{line}\n" if last_line else f"{line}\n").encode(encoding))

@@ -31,7 +31,6 @@ from roost.cluster.models.toml_entries import (
     read_preset,
     with_preset,
 )
-from roost.cluster.models.toml_hints import hint
 from roost.cluster.models.toml_lines import Path, TomlLines
 from roost.cluster.names import check_model_name, nearest_names
 from roost.cluster.setting_names import with_setting_names
@@ -352,7 +351,7 @@ def _parse_toml(text: str, origin: str) -> Table:
     except tomllib.TOMLDecodeError as error:
         found = _TOML_LINE.search(str(error))
         line = int(found[1]) if found else max(1, len(text.splitlines()))
-        problem = "; ".join(filter(None, (_TOML_LINE.sub("", str(error)), hint(text.split("\n")[line - 1]))))
+        problem = _TOML_LINE.sub("", str(error))
         raise CatalogueError(origin, line, f"is not valid TOML: {problem}") from error
     except (ValueError, RecursionError) as error:
         raise CatalogueError(origin, 1, "has a number with thousands of digits, or values that are nested too deeply") from error

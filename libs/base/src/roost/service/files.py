@@ -1,6 +1,6 @@
 """Create files and folders with an exact mode, whatever the umask, check that secret files are private, and detect changes."""
 
-import fcntl
+import errno
 import os
 import stat
 import tempfile
@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
+
+lazy from filelock import lock_descriptor
 
 from roost.service.process.startup import CannotStart
 
@@ -76,11 +78,17 @@ def create_private(path: Path, secret: str) -> None:
             os.link(file.name, path)
 
 
+def lock_now(fd: int) -> None:
+    """Lock an open file until it is closed. Raises BlockingIOError if another holder has the lock, or OSError."""
+    if not lock_descriptor(fd, blocking=False):
+        raise BlockingIOError(errno.EWOULDBLOCK, "another process has locked it")
+
+
 @contextmanager
 def locked(path: Path) -> Iterator[None]:
     """Lock a file until the block or the process ends. Raises BlockingIOError if another process holds the lock, or OSError."""
     with os.fdopen(open_file(path, os.O_WRONLY, 0o600), "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_now(lock.fileno())
         yield
 
 

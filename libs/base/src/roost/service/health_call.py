@@ -1,4 +1,4 @@
-"""Check a gRPC server's health with grpcio. Slower to import than `health_probe`, but reports why a check failed."""
+"""Check a gRPC server's health."""
 
 from dataclasses import dataclass
 from typing import Final

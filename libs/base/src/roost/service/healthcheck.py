@@ -5,16 +5,15 @@ serving, 1 if it is not or does not respond, and 2 for invalid arguments. It rea
 image's built-in check also works with TLS.
 """
 
+import argparse
 import os
 import sys
-lazy import argparse
-lazy from collections.abc import Mapping, Sequence
-lazy from pathlib import Path
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 
-from roost.service.health_probe import ProbeFiles, is_serving
-lazy from roost.service.environment import strip_quotes
-lazy from roost.service.health_call import check_health
-lazy from roost.service.tls import TlsFiles
+from roost.service.environment import strip_quotes
+from roost.service.health_call import check_health
+from roost.service.tls import TlsFiles
 
 TLS_FILES = {
     "authority": "PEM file of the CA that signed the server's certificate; turns TLS on",
@@ -26,35 +25,24 @@ DEADLINE_S = 20.0  # a healthy server responds in milliseconds, but may take sec
 
 def main(arguments: Sequence[str] | None = None, environment: Mapping[str, str] = os.environ) -> int:
     """Run the check, print one line for the container engine's health log, and return the exit code."""
-    args = sys.argv[1:] if arguments is None else arguments
-    has_no_options = len(args) == 1 and not args[0].startswith("-") and not any(map(environment.get, map(_variable, TLS_FILES)))
-    # Most checks have no options, and importing argparse takes longer than the check itself.
-    target, service, files = (args[0], "", None) if has_no_options else _parse_args(args, environment)
-    if is_serving(target, service, DEADLINE_S, files):
-        sys.stdout.write(f"{target} SERVING\n")
-        return 0
-    # Only grpcio can report why the check failed. It is slow to import, so load it only on failure.
-    tls = TlsFiles(files[1], files[2], files[0]) if files else None
+    target, service, tls = _parse_args(arguments, environment)
     health = check_health(target, service=service, tls=tls, deadline_s=DEADLINE_S)
     sys.stdout.write(f"{target} {health.status}\n")
     return 0 if health.is_serving else 1
 
 
-def _variable(name: str) -> str:
-    return f"ROOST_TLS_{name.upper()}"
-
-
-def _parse_args(args: Sequence[str], environment: Mapping[str, str]) -> tuple[str, str, ProbeFiles | None]:
+def _parse_args(args: Sequence[str] | None, environment: Mapping[str, str]) -> tuple[str, str, TlsFiles | None]:
     """Parse the arguments into target, service and TLS files. Exits 2 if they are invalid."""
     parser = argparse.ArgumentParser(prog="python -m roost.service.healthcheck", description="Exit 0 if a gRPC server is serving.")
     parser.add_argument("target", metavar="HOST:PORT")
     parser.add_argument("--service", default="", help="fully qualified service name; default: the whole server")
     for name, help_text in TLS_FILES.items():
-        given = strip_quotes(environment.get(_variable(name), ""))
-        parser.add_argument(f"--tls-{name}", type=Path, default=Path(given) if given else None, help=f"{help_text} ({_variable(name)})")
+        variable = f"ROOST_TLS_{name.upper()}"
+        given = strip_quotes(environment.get(variable, ""))
+        parser.add_argument(f"--tls-{name}", type=Path, default=Path(given) if given else None, help=f"{help_text} ({variable})")
     options = parser.parse_args(args)
     authority: Path | None = options.tls_authority
-    return options.target, options.service, None if authority is None else (authority, options.tls_certificate, options.tls_key)
+    return options.target, options.service, None if authority is None else TlsFiles(options.tls_certificate, options.tls_key, authority)
 
 
 if __name__ == "__main__":

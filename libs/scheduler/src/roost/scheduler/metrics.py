@@ -16,7 +16,6 @@ from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
 from roost.scheduler.observers import Observer
 from roost.service.auth.tenants import OTHERS
-from roost.service.telemetry.collectors import FastCounter, FastHistogram
 from roost.service.telemetry.labels import BoundedLabels
 from roost.service.telemetry.queued import QueuedGauge, QueuedRequest, WaitPlace
 
@@ -38,8 +37,10 @@ class DecisionMetrics(Observer):
     """Records scheduling decisions as Prometheus metrics, each labelled with the routing policy's name, `policy`."""
 
     def __init__(self, registry: CollectorRegistry, policy: str) -> None:
-        decisions = FastCounter("roost_decisions", "Requests assigned to a worker, by policy and action.", ["policy", "action"], registry)
-        self._decisions = {action: decisions.series(policy, action.value) for action in Action}
+        decisions = Counter(
+            "roost_decisions", "Requests assigned to a worker, by policy and action.", ["policy", "action"], registry=registry
+        )
+        self._decisions = {action: decisions.labels(policy, action.value) for action in Action}
         self._served = self._decisions[_SERVE]
         self._rejections = Counter(
             "roost_refusals",
@@ -48,12 +49,12 @@ class DecisionMetrics(Observer):
             registry=registry,
         )
         self.rejected = 0  # all reasons together, for the web console
-        self._decision_seconds = FastHistogram(
+        self._decision_seconds = Histogram(
             "roost_decision_seconds",
             "Time to make one scheduling decision, excluding RPC overhead.",
-            registry,
-            bounds=DECISION_BUCKETS_S,
-        ).series()
+            registry=registry,
+            buckets=DECISION_BUCKETS_S,
+        )
 
         waits = Histogram(
             "roost_decider_wait_seconds",
@@ -119,7 +120,7 @@ class DecisionMetrics(Observer):
         if request.tenant is not None and not isinstance(outcome, Ticket):
             self._count_tenant(request.tenant, outcome)
         if type(outcome) is Decision:
-            (self._served if outcome.action is _SERVE else self._decisions[outcome.action]).count()
+            (self._served if outcome.action is _SERVE else self._decisions[outcome.action]).inc()
             self._decision_seconds.observe(elapsed_s)
         elif isinstance(outcome, RoostError):
             self._count_rejection(request, outcome)
@@ -151,7 +152,7 @@ class DecisionMetrics(Observer):
             self._count_rejection(ticket.request, result)
             return
         (self._background_waits if is_background else self._waits[ticket.request.priority]).observe(now - ticket.since)
-        self._decisions[result.action].count()
+        self._decisions[result.action].inc()
 
     def _count_rejection(self, request: PlacementRequest, error: RoostError) -> None:
         self.rejected += 1

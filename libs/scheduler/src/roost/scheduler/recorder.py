@@ -6,7 +6,6 @@ size, whichever is larger, plus the events that were queued when it filled up.
 """
 
 import contextlib
-import fcntl
 import os
 import random
 import secrets
@@ -18,11 +17,13 @@ from json import dumps
 from pathlib import Path
 from typing import Final
 
+lazy from filelock import lock_descriptor
+
 from roost.placement.decider import Decider
 from roost.placement.recording.events import Event, RecordingHeader
 from roost.placement.recording.journal import Journal
 from roost.placement.recording.writer import MARK, RecordingWriter
-from roost.service.files import PRIVATE, open_file
+from roost.service.files import PRIVATE, lock_now, open_file
 from roost.service.process.gil import PAUSE_S
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import Logger
@@ -132,7 +133,7 @@ class Recorder:
             os.close(self._fd)
             self._path.replace(self._rotated_path)
             self._fd = open_file(self._path, os.O_WRONLY | os.O_EXCL, PRIVATE)
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_now(self._fd)
             self._log.info("recording_rotated", file=str(self._path), bytes=self._bytes)
         self._bytes = 0
         text = self._writer.first_lines(header)
@@ -166,7 +167,7 @@ class Recorder:
             if self._path.exists() and self._path.stat().st_size:
                 self._path.replace(self._rotated_path)
             fd = open_file(self._path, os.O_WRONLY, PRIVATE)
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_now(fd)
         except OSError as error:
             raise CannotStart(f"record (--record): {self._path} cannot be written: {error.strerror or error}") from error
         return fd
@@ -179,10 +180,8 @@ def _check_replaceable(path: Path) -> None:
     with path.open("rb") as file:
         if file.read(len(_FILE_PREFIX)) not in (b"", _FILE_PREFIX):
             raise CannotStart(f"record (--record): {path} already exists and is not a recording; choose another file")
-        try:
-            fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise CannotStart(f"record (--record): another process is recording to {path}; each process needs its own file") from None
+        if not lock_descriptor(file.fileno(), blocking=False):
+            raise CannotStart(f"record (--record): another process is recording to {path}; each process needs its own file")
 
 
 def _end(why: str) -> str:

@@ -12,7 +12,7 @@ from roost.placement.autoscaling import WorkersWanted
 from roost.placement.decider import Decider
 from roost.scheduler.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
 from roost.scheduler.problem_metrics import ProblemMetrics
-from roost.service.telemetry.collectors import FastCounter, SnapshotGauge
+from roost.service.telemetry.collectors import SnapshotGauge
 
 REGRET_BUCKETS_S: Final = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)  # the range of request wait times
 
@@ -26,10 +26,10 @@ class CoordinatorMetrics(DecisionMetrics):
         self._workers = {liveness: workers.labels(liveness.value) for liveness in Liveness}
         self._alive = SnapshotGauge("roost_worker_alive", "0 if a known worker is dead, else 1.", ["worker"], registry)
         self._report_age = Gauge("roost_report_age_seconds", "Age of the oldest last report among live workers.", registry=registry)
-        reports = FastCounter("roost_reports", "Reports received, by result.", ["result"], registry)
-        self._accepted_reports = reports.series("accepted")
-        self._stale_reports = reports.series("stale")
-        self._invalid_reports = reports.series("invalid")
+        reports = Counter("roost_reports", "Reports received, by result.", ["result"], registry=registry)
+        self._accepted_reports = reports.labels("accepted")
+        self._stale_reports = reports.labels("stale")
+        self._invalid_reports = reports.labels("invalid")
         self._superseded = Counter(
             "roost_superseded_streams", "Worker streams rejected or closed because a newer one has the same name.", registry=registry
         )
@@ -63,7 +63,7 @@ class CoordinatorMetrics(DecisionMetrics):
         )
 
     def record_report(self, *, is_accepted: bool) -> None:
-        (self._accepted_reports if is_accepted else self._stale_reports).count()
+        (self._accepted_reports if is_accepted else self._stale_reports).inc()
 
     def compared(self, regret_s: float | None) -> None:
         """Record how much slower a gossip sidecar's choice of worker is expected to be than the coordinator's, for a sampled request.
@@ -80,7 +80,7 @@ class CoordinatorMetrics(DecisionMetrics):
 
     def record_invalid_report(self) -> None:
         """Count a worker state report that was rejected as invalid."""
-        self._invalid_reports.count()
+        self._invalid_reports.inc()
 
     @contextlib.contextmanager
     def counting_superseded(self) -> Iterator[None]:

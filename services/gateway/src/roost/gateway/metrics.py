@@ -4,10 +4,10 @@ from collections import Counter as Tally
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Summary
 
 from roost.service.auth.tenants import OTHERS
-from roost.service.telemetry.collectors import FastCounter, FastHistogram, SnapshotGauge
+from roost.service.telemetry.collectors import SnapshotGauge
 from roost.service.telemetry.labels import OTHER, BoundedLabels, cache_children
 from roost.service.telemetry.queued import QueuedGauge
 
@@ -58,19 +58,19 @@ class GatewayMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self._running = Gauge("roost_gateway_running", "Generation requests in progress.", registry=registry)
         text = "Finished requests, each once, by result: ok, cancelled, gave_up (left after 10 s without output), or the error reason."
-        self._requests = FastCounter("roost_gateway_requests", text, ["protocol", "result"], registry)
+        self._requests = Counter("roost_gateway_requests", text, ["protocol", "result"], registry=registry)
         self._tenants = BoundedLabels()
         text = "Finished requests, by tenant and result. Requests without a tenant count as others."
-        self._tenant_requests = FastCounter("roost_gateway_tenant_requests", text, ["tenant", "result"], registry)
+        self._tenant_requests = Counter("roost_gateway_tenant_requests", text, ["tenant", "result"], registry=registry)
         self._models = BoundedLabels()
         text = "Finished requests, by model and outcome: ok, cancelled, rejected (the caller's fault) or failed."
-        self._model_requests = FastCounter("roost_gateway_model_requests", text, ["model", "outcome"], registry)
+        self._model_requests = Counter("roost_gateway_model_requests", text, ["model", "outcome"], registry=registry)
         text = (
             "Time that served or abandoned requests spent before their first token, by phase: queue, load, or prefill if that was observed."
         )
-        self._waits = FastHistogram("roost_gateway_wait_seconds", text, registry, bounds=(), labels=["model", "phase"])
+        self._waits = Summary("roost_gateway_wait_seconds", text, ["model", "phase"], registry=registry)
         text = "Time that served or abandoned requests spent in queues and loads, by tenant."
-        self._tenant_waits = FastHistogram("roost_gateway_tenant_wait_seconds", text, registry, bounds=_WAIT_BUCKETS_S, labels=["tenant"])
+        self._tenant_waits = Histogram("roost_gateway_tenant_wait_seconds", text, ["tenant"], registry=registry, buckets=_WAIT_BUCKETS_S)
         text = "The highest share of a daily or monthly quota that one of a tenant's keys has used."
         self._quotas = SnapshotGauge("roost_gateway_quota_used_ratio", text, ["tenant"], registry)
         self.queued = QueuedGauge(registry)
@@ -98,27 +98,28 @@ class GatewayMetrics:
             buckets=_TTFT_BUCKETS_S,
         )
         text = "Waits of the requests that gave up or timed out before their first token."
-        self._vain_waits = FastHistogram("roost_gateway_unanswered_seconds", text, registry, bounds=()).series()
+        self._vain_waits = Summary("roost_gateway_unanswered_seconds", text, registry=registry)
         self._tokens = Counter("roost_gateway_tokens", "Tokens sent to clients.", ["protocol"], registry=registry)
         self._resumes = Counter(
             "roost_gateway_resumes", "Times that a generation resumed transparently on another worker.", registry=registry
         )
-        cache_children(self._first_token, self._seconds, self._tokens)
+        cache_children(self._first_token, self._seconds, self._tokens, self._waits, self._tenant_waits)
+        cache_children(self._requests, self._tenant_requests, self._model_requests)
         for protocol in _PROTOCOLS:
             self._first_token.labels(protocol)
             for result in (*_OUTCOMES, *_USUAL_FAILURES):
-                self._requests.series(protocol, result)
+                self._requests.labels(protocol, result)
 
     def init_series(self, models: Iterable[str], tenants: Iterable[str]) -> None:
         """Create the series of these models and tenants at 0, because `rate()` does not see what a series has at its first scrape."""
         for model in {self._models.label_for(name) for name in models}:
             for outcome in {*_OUTCOMES.values(), "failed"}:
-                self._model_requests.series(model, outcome)
+                self._model_requests.labels(model, outcome)
             for phase in _PHASES:
-                self._waits.series(model, phase)
+                self._waits.labels(model, phase)
         for tenant in {self._tenants.label_for(name) for name in (OTHERS, *tenants)}:
-            self._tenant_requests.series(tenant, "ok")
-            self._tenant_waits.series(tenant)
+            self._tenant_requests.labels(tenant, "ok")
+            self._tenant_waits.labels(tenant)
 
     def set_quotas(self, shares: Iterable[tuple[str, float]]) -> None:
         """Export the used shares of the keys' quotas, each with its key's tenant."""
@@ -157,15 +158,15 @@ class GatewayMetrics:
 
     def record_result(self, protocol: str, model: str, tenant: str, result: str) -> None:
         """Count a client's request. `model` is empty if it is unknown."""
-        self._requests.series(protocol, result).count()
-        self._tenant_requests.series(self._tenants.label_for(tenant or OTHERS), result).count()
-        self._model_requests.series(self._models.label_for(model) if model else OTHER, _OUTCOMES.get(result, "failed")).count()
+        self._requests.labels(protocol, result).inc()
+        self._tenant_requests.labels(self._tenants.label_for(tenant or OTHERS), result).inc()
+        self._model_requests.labels(self._models.label_for(model) if model else OTHER, _OUTCOMES.get(result, "failed")).inc()
 
     def record_waits(self, model: str, tenant: str, queued_s: float, load_s: float, prefill_s: float | None) -> None:
         """Record where a request's wait went. `prefill_s` is None if nobody has seen its end."""
         label = self._models.label_for(model)
-        self._waits.series(label, "queue").observe(queued_s)
-        self._waits.series(label, "load").observe(load_s)
+        self._waits.labels(label, "queue").observe(queued_s)
+        self._waits.labels(label, "load").observe(load_s)
         if prefill_s is not None:
-            self._waits.series(label, "prefill").observe(prefill_s)
-        self._tenant_waits.series(self._tenants.label_for(tenant or OTHERS)).observe(queued_s + load_s)
+            self._waits.labels(label, "prefill").observe(prefill_s)
+        self._tenant_waits.labels(self._tenants.label_for(tenant or OTHERS)).observe(queued_s + load_s)

@@ -12,7 +12,7 @@ from typing import Final
 from roost.cli.local.process_specs import COORDINATOR, ETCD_MODULE, ProcessSpec
 from roost.client.client import RoostClient
 from roost.cluster.errors import RoostError
-from roost.service.health_probe import is_serving
+from roost.service.health_call import check_health
 
 HOST: Final = "127.0.0.1"
 SCHEDULER: Final = "roost.v1.Scheduler"  # health service that only the leader reports as serving
@@ -28,9 +28,10 @@ def coordinators_of(specs: Sequence[ProcessSpec]) -> tuple[ProcessSpec, ...]:
 
 async def leader_of(coordinators: Sequence[ProcessSpec]) -> ProcessSpec | None:
     """Return the coordinator that reports itself as leader, or None."""
-    probes = (asyncio.to_thread(is_serving, f"{HOST}:{spec.ports[0].port}", SCHEDULER, PROBE_TIMEOUT_S) for spec in coordinators)
+    targets = [f"{HOST}:{spec.ports[0].port}" for spec in coordinators]
+    probes = (asyncio.to_thread(check_health, target, service=SCHEDULER, deadline_s=PROBE_TIMEOUT_S) for target in targets)
     results = await asyncio.gather(*probes)
-    return next((spec for spec, is_leading in zip(coordinators, results, strict=True) if is_leading), None)
+    return next((spec for spec, health in zip(coordinators, results, strict=True) if health.is_serving), None)
 
 
 async def wait_for_leader(coordinators: Sequence[ProcessSpec]) -> ProcessSpec:

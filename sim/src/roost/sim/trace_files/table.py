@@ -13,11 +13,12 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any, Final
 
-from roost.cluster.encodings import WINDOWS_FALLBACK, encoding_of
+from roost.cluster.encodings import table_encoding
 
 _DECOMPRESSORS: Final[Mapping[bytes, Callable[[IO[bytes]], Any]]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 _BINARY_FORMATS: Final = {b"PK\x03\x04": "a workbook or ZIP archive", b"\xd0\xcf\x11\xe0": "a workbook", b"PAR1": "a Parquet file"}
 _MAGIC_BYTES: Final = 8
+_SAMPLE_BYTES: Final = 1024 * 1024  # decide the encoding; a later byte that it cannot decode is an error only in a column that is read
 MAX_TITLE_LINES: Final = 100  # above the header
 MAX_CELL_CHARACTERS: Final = 256 * 1024 * 1024  # a trace may have whole prompts in a column that is ignored
 _SEPARATORS: Final = ",;\t| "
@@ -36,16 +37,16 @@ def read_lines(path: Path) -> Generator[str]:
     """Yield a text file's lines, detecting its compression and encoding from the content. Raises UnreadableTrace, OSError."""
     count = 0
     with ExitStack() as stack:
-        binary = stack.enter_context(path.open("rb"))
+        binary = stack.enter_context(path.open("rb", _SAMPLE_BYTES))
         try:
             for magic, decompress in _DECOMPRESSORS.items():
                 if binary.peek(_MAGIC_BYTES).startswith(magic):
                     binary = stack.enter_context(decompress(binary))
-            head = binary.peek(_MAGIC_BYTES)
+            head = binary.peek(_SAMPLE_BYTES)
             for magic, kind in _BINARY_FORMATS.items():
                 if head.startswith(magic):
                     raise UnreadableTrace(path, 1, f"is {kind}; save the table as CSV")
-            for line in stack.enter_context(io.TextIOWrapper(binary, encoding_of(head), WINDOWS_FALLBACK, newline="")):
+            for line in stack.enter_context(io.TextIOWrapper(binary, table_encoding(head), "surrogateescape", newline="")):
                 count += 1
                 yield line.removeprefix("\ufeff")  # concatenated files have a byte-order mark in the middle
         except EOFError as error:

@@ -13,6 +13,7 @@ The file is TOML, with one table per tenant. `[others]` applies to unlisted tena
 For `requests_per_s`, `at_once` and `waiting`, 0 (the default) means unlimited.
 """
 
+import io
 import re
 import time
 import tomllib
@@ -22,9 +23,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from roost.cluster.encodings import WINDOWS_FALLBACK, decoded
+from roost.cluster.encodings import table_encoding
 from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
-from roost.cluster.models.toml_hints import hint
 from roost.cluster.models.toml_lines import TomlLines
 from roost.cluster.names import PRIORITIES
 from roost.cluster.quantities import means_no_limit, parse_count, parse_number, parse_switch
@@ -203,7 +203,8 @@ def tenant_of_caller(claimed: str = "") -> str:
 def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
     """Parse a tenants file. Raises CannotStart, which names the line and the key."""
     try:
-        text = decoded(path.read_bytes(), WINDOWS_FALLBACK)
+        content = path.read_bytes()
+        text = io.TextIOWrapper(io.BytesIO(content), table_encoding(content)).read()
     except (OSError, UnicodeDecodeError) as error:
         raise CannotStart(f"tenants file {path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
     if not text.strip():  # as after an interrupted write, which must not lift every limit
@@ -211,7 +212,7 @@ def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
     try:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise CannotStart(f"tenants file {path} is not valid TOML: {error}{_syntax_hint(text, error)}") from error
+        raise CannotStart(f"tenants file {path} is not valid TOML: {error}") from error
     except (ValueError, RecursionError) as error:
         raise CannotStart(f"tenants file {path} has a number with thousands of digits, or values that are nested too deeply") from error
     if len(tables) > MAX_TENANTS:
@@ -230,14 +231,6 @@ def _with_others(tenants: dict[str, TenantLimits]) -> dict[str, TenantLimits]:
     for name in [each for each in tenants if setting_name(each) == OTHERS]:
         tenants.setdefault(OTHERS, tenants[name])
     return tenants
-
-
-def _syntax_hint(text: str, error: tomllib.TOMLDecodeError) -> str:
-    found = re.search(r"at line (\d+)", str(error))
-    line = text.split("\n")[int(found[1]) - 1] if found else ""
-    name = re.match(r"""\s*\[([^"'\]]*[^\w"'\]-][^"'\]]*)\]""", line, re.ASCII)
-    advice = f'such a name needs quotes: ["{name[1]}"]' if name else hint(line)
-    return f"; {advice}" if advice else ""
 
 
 def parse_limits(tenant: str, table: object) -> TenantLimits:

@@ -107,11 +107,7 @@ def _recover(path: Path, previous: _File) -> _File:
         is_untrusted, content = _is_writable_by_others(path), path.read_bytes()
     except OSError:
         return _File({}, {})
-    try:
-        text = decoded(content)
-    except UnicodeDecodeError as error:
-        text = content.decode("utf-16" if error.encoding.startswith("utf-16") else "utf-8-sig", "replace")
-    callers, _ = _parse(text, path)
+    callers, _ = _parse(decoded(content, "replace"), path)
     if is_untrusted or len(callers) > MAX_TOKENS:
         callers = {digest: caller for digest, caller in callers.items() if previous.by_hash.get(digest) == caller}
     return _File(callers, {})

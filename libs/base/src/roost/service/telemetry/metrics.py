@@ -3,10 +3,11 @@
 import asyncio
 import gc
 import time
+from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Final, NoReturn
 
-from prometheus_client import CollectorRegistry, Gauge, Histogram, disable_created_metrics
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.gc_collector import GCCollector
 from prometheus_client.platform_collector import PlatformCollector
@@ -15,12 +16,11 @@ from prometheus_client.registry import Collector
 
 from roost.service.config_reload import broken_files
 from roost.service.telemetry import logs
-from roost.service.telemetry.collectors import FastCounter, FastHistogram
-from roost.service.telemetry.series import CounterSeries, HistogramSeries
 from roost.service.version import installed_version
 
 GAUGES_EVERY_S: Final = 1.0  # one pass over all workers or members; scrapes come every few seconds
 LAG_INTERVAL_S: Final = 0.25
+_MAX_QUEUED_PAUSES: Final = 10_000
 _LAG_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 _RPC_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 
@@ -29,18 +29,20 @@ class GrpcMetrics:
     """Counts a gRPC server's calls by service, method and code. Only registered methods count, so the labels are bounded."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._handled = FastCounter("roost_grpc_handled", "Completed gRPC calls, by status code.", ["service", "method", "code"], registry)
-        self._handling = FastHistogram(
+        self._handled = Counter(
+            "roost_grpc_handled", "Completed gRPC calls, by status code.", ["service", "method", "code"], registry=registry
+        )
+        self._handling = Histogram(
             "roost_grpc_handling_seconds",
             "Duration of the gRPC handler; for a stream, its whole lifetime.",
-            registry,
-            bounds=_RPC_BUCKETS,
-            labels=["service", "method"],
+            ["service", "method"],
+            registry=registry,
+            buckets=_RPC_BUCKETS,
         )
 
     def method(self, service: str, method: str) -> MethodMetrics:
         """Return the metrics of one method."""
-        return MethodMetrics(self._handled, self._handling.series(service, method), service, method)
+        return MethodMetrics(self._handled, self._handling.labels(service, method), service, method)
 
 
 class MethodMetrics:
@@ -48,19 +50,19 @@ class MethodMetrics:
 
     __slots__ = ("_by_code", "_handled", "_handling", "_method", "_service")
 
-    def __init__(self, handled: FastCounter, handling: HistogramSeries, service: str, method: str) -> None:
+    def __init__(self, handled: Counter, handling: Histogram, service: str, method: str) -> None:
         self._handled = handled
         self._handling = handling
         self._service = service
         self._method = method
-        self._by_code: dict[str, CounterSeries] = {}
+        self._by_code: dict[str, Counter] = {}
 
     def record_call(self, code: str, seconds: float) -> None:
         """Record a completed call with the status name `code`."""
         series = self._by_code.get(code)
         if series is None:
-            series = self._by_code[code] = self._handled.series(self._service, self._method, code)
-        series.count()
+            series = self._by_code[code] = self._handled.labels(self._service, self._method, code)
+        series.inc()
         self._handling.observe(seconds)
 
 
@@ -95,23 +97,30 @@ class ServiceMetrics:
                 due = (round(loop.time() / interval_s) + 1) * interval_s
                 await asyncio.sleep(due - loop.time())
                 self._lag.observe(max(0.0, loop.time() - due))
+                self._pauses.export()
         finally:
             gc.callbacks.remove(self._pauses)
+            self._pauses.export()
 
 
 class _GcPauses:
-    """A `gc` callback that times collections. It takes no lock, because the interrupted thread may hold a metric's lock."""
+    """A `gc` callback that times collections. It only queues them, because the interrupted thread may hold the histogram's lock."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         help_text = "How long the garbage collector stopped the process."
-        self._pauses = FastHistogram("roost_gc_pause_seconds", help_text, registry, bounds=_LAG_BUCKETS).series()
+        self._seconds = Histogram("roost_gc_pause_seconds", help_text, registry=registry, buckets=_LAG_BUCKETS)
+        self._pauses_s: deque[float] = deque(maxlen=_MAX_QUEUED_PAUSES)
         self._began_at = time.perf_counter()
 
     def __call__(self, phase: str, _: Mapping[str, int]) -> None:
         if phase == "start":
             self._began_at = time.perf_counter()
         else:
-            self._pauses.observe(time.perf_counter() - self._began_at)
+            self._pauses_s.append(time.perf_counter() - self._began_at)
+
+    def export(self) -> None:
+        while self._pauses_s:
+            self._seconds.observe(self._pauses_s.popleft())
 
 
 class _LogErrors(Collector):

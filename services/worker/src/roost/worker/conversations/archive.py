@@ -4,7 +4,6 @@ Each worker locks a numbered folder. A conversation is a file NAME.kv, which lla
 whole. A file without the other is ignored. The index has the checksum that each restore checks, so nothing needs to be synced.
 """
 
-import fcntl
 import itertools
 import os
 import secrets
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
+lazy from filelock import lock_descriptor
 
 from roost.cluster.prefix import SAVED_FOR_S
 from roost.worker.conversations.files import remove_file
@@ -59,11 +59,7 @@ def has_conversations(root: Path) -> bool:
 
 def _is_locked(folder: Path) -> bool:
     with (folder / "lock").open("ab") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
+        return not lock_descriptor(lock.fileno(), blocking=False)
 
 
 def remove_expired(root: Path) -> None:
@@ -98,12 +94,9 @@ class ConversationArchive:
             self._folder = root / str(number)
             self._folder.mkdir(mode=0o700, exist_ok=True)
             self._lock = (self._folder / "lock").open("ab")
-            try:
-                fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                self._lock.close()
-            else:
+            if lock_descriptor(self._lock.fileno(), blocking=False):
                 return
+            self._lock.close()
 
     def read(self) -> Iterator[Archived]:
         """Yield the whole conversations, and delete the others. Those of another version are left to expire."""

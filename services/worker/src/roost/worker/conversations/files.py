@@ -1,7 +1,6 @@
 """The files through which KV caches pass. Freeing gigabytes takes seconds, so a file's last descriptor is closed off the event loop."""
 
 import asyncio
-import fcntl
 import os
 import secrets
 import shutil
@@ -16,6 +15,7 @@ from typing import Final
 
 from zlib_ng import zlib_ng
 
+from roost.service.files import lock_now
 from roost.worker.byte_chunks import CHUNK_BYTES
 
 STALE_S: Final = 60.0  # a younger folder without a lock may be one that another worker has just made
@@ -108,7 +108,7 @@ class SlotFolder:
 def _locked(folder: Path) -> int:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_now(descriptor)
     except BlockingIOError:
         os.close(descriptor)
         raise

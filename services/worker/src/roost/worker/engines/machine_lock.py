@@ -1,11 +1,12 @@
 """A named lock among the workers that one user runs on one machine. The lock is released when the process that holds it exits."""
 
-import fcntl
 import hashlib
 import os
 import tempfile
 from pathlib import Path
 from typing import Final
+
+lazy from filelock import lock_descriptor
 
 MAX_OWNER_BYTES: Final = 512
 
@@ -32,13 +33,12 @@ class MachineLock:
             path = shared_file(self._name)
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if not lock_descriptor(descriptor, blocking=False):
+                    return os.read(descriptor, MAX_OWNER_BYTES).decode(errors="replace") or "another process"
                 if os.fstat(descriptor).st_nlink:  # or else the last owner removed the file just now
                     os.ftruncate(descriptor, 0)
                     os.write(descriptor, owner.encode()[:MAX_OWNER_BYTES])
                     self._held = path, descriptor
-            except BlockingIOError:
-                return os.read(descriptor, MAX_OWNER_BYTES).decode(errors="replace") or "another process"
             finally:
                 if self._held is None:
                     os.close(descriptor)

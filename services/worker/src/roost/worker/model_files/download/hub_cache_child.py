@@ -4,7 +4,6 @@ It prints JSON lines: `done` and `total` bytes, and at a failure its `error`. hu
 snapshot.
 """
 
-import fcntl
 import os
 import sys
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
@@ -16,6 +15,7 @@ from typing import Final
 
 from huggingface_hub import hf_hub_download
 from huggingface_hub.file_download import repo_folder_name
+lazy from filelock import lock_descriptor
 
 from roost.cluster.errors import message_of
 from roost.cluster.models.sources import HubFile
@@ -56,7 +56,7 @@ class _Blob:
             return
         unfinished = self.path.with_suffix(PARTIAL)
         with unfinished.open("ab") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)  # another model or worker may be fetching the same file
+            lock_descriptor(lock.fileno())  # another model or worker may be fetching the same file
             if self.path.exists():
                 unfinished.unlink(missing_ok=True)
                 return

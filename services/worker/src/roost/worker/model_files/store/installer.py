@@ -5,7 +5,6 @@ so that a large file is hashed once. A lock file stops 2 processes from building
 """
 
 import contextlib
-import fcntl
 import importlib.util
 import os
 import re
@@ -15,6 +14,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
+
+lazy from filelock import lock_descriptor
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed
@@ -298,18 +299,14 @@ def _locked(target: Path, job: FetchJob) -> Iterator[None]:
     """
     with os.fdopen(open_file(target.with_suffix(".lock"), os.O_WRONLY | os.O_APPEND, SHARED), "ab") as lock:
         touched_ns = 0
-        while True:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                before, touched_ns = touched_ns, os.fstat(lock.fileno()).st_mtime_ns
-                if touched_ns != before or target.parent.name.partition("-")[0] != "fetched":  # a local build shows no progress
-                    job.step()
-                    job.set_bytes(key_of(target), folder_bytes(target.with_suffix(STAGING)), 0)
-                job.is_representative = False
-                job.check()
-                job.cancelled.wait(POLL_S)
+        while not lock_descriptor(lock.fileno(), blocking=False):
+            before, touched_ns = touched_ns, os.fstat(lock.fileno()).st_mtime_ns
+            if touched_ns != before or target.parent.name.partition("-")[0] != "fetched":  # a local build shows no progress
+                job.step()
+                job.set_bytes(key_of(target), folder_bytes(target.with_suffix(STAGING)), 0)
+            job.is_representative = False
+            job.check()
+            job.cancelled.wait(POLL_S)
         job.lock = lock
         job.step()
         yield

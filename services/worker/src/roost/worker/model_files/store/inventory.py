@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+lazy from filelock import lock_descriptor
+
 from roost.cluster.sizes import format_size
 from roost.service.files import SHARED, make_folder, open_file
 from roost.service.gguf.header import first_shard_of, shards_of
@@ -57,7 +59,7 @@ class FileLease:
                 make_folder(self._missing[-1].parent)
                 descriptor = open_file(_use_file(self._missing[-1]), os.O_RDONLY, SHARED)
                 try:
-                    fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                    fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)  # filelock has no shared lock on a descriptor
                 except BlockingIOError:
                     os.close(descriptor)
                     return False
@@ -146,9 +148,7 @@ def lock_unused(path: Path, *, creates: bool = True) -> Iterator[bool]:
                 held.callback(os.close, descriptor)
                 if is_new:
                     os.utime(descriptor, (0, 0))  # creating the lock is not a use
-                try:
-                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                except BlockingIOError:
+                if not lock_descriptor(descriptor, blocking=False):
                     is_free = False
                     break
         yield is_free
