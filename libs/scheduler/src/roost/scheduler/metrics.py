@@ -48,6 +48,7 @@ class DecisionMetrics(Observer):
             ["reason"],
             registry=registry,
         )
+        self.placed = 0  # requests that have been assigned a worker, for the web console
         self.rejected = 0  # all reasons together, for the web console
         self._decision_seconds = Histogram(
             "roost_decision_seconds",
@@ -95,11 +96,6 @@ class DecisionMetrics(Observer):
         self._prewarms = {result: prewarms.labels(result) for result in ("used", "wasted")}
         self._prewarmed: Mapping[str, int] = {}
 
-    @property
-    def placed(self) -> int:
-        """The number of requests that have been assigned a worker."""
-        return sum(series.value for series in self._decisions.values())
-
     def update_prewarms(self, prewarmed: Mapping[str, int]) -> None:
         """Update the counters of model loads made ahead of predicted demand. `prewarmed` holds the "used" and "wasted" totals so far."""
         for result, counter in self._prewarms.items():
@@ -121,6 +117,7 @@ class DecisionMetrics(Observer):
             self._count_tenant(request.tenant, outcome)
         if type(outcome) is Decision:
             (self._served if outcome.action is _SERVE else self._decisions[outcome.action]).inc()
+            self.placed += 1
             self._decision_seconds.observe(elapsed_s)
         elif isinstance(outcome, RoostError):
             self._count_rejection(request, outcome)
@@ -153,6 +150,7 @@ class DecisionMetrics(Observer):
             return
         (self._background_waits if is_background else self._waits[ticket.request.priority]).observe(now - ticket.since)
         self._decisions[result.action].inc()
+        self.placed += 1
 
     def _count_rejection(self, request: PlacementRequest, error: RoostError) -> None:
         self.rejected += 1

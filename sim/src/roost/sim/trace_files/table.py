@@ -37,7 +37,7 @@ def read_lines(path: Path) -> Generator[str]:
     """Yield a text file's lines, detecting its compression and encoding from the content. Raises UnreadableTrace, OSError."""
     count = 0
     with ExitStack() as stack:
-        binary = stack.enter_context(path.open("rb", _SAMPLE_BYTES))
+        binary = stack.enter_context(io.BufferedReader(io.FileIO(path), _SAMPLE_BYTES))
         try:
             for magic, decompress in _DECOMPRESSORS.items():
                 if binary.peek(_MAGIC_BYTES).startswith(magic):
