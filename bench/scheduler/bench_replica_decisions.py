@@ -63,11 +63,10 @@ class FakeWorker:
     def _models(self) -> dict[str, ModelStatus]:
         if len(self._replicas) == 1:
             return {status.name: status for status in self._replicas.values()}
-        from roost.cluster.models.replica_names import replica_name  # noqa: PLC0415 - an older checkout lacks these
         from roost.cluster.models.replicas import by_model  # noqa: PLC0415
 
-        named = [replace(status, name=replica_name(*key)) for key, status in self._replicas.items()]
-        return dict(by_model({each.name: each for each in named}))
+        named = [replace(status, name=model, number=number) for (model, number), status in self._replicas.items()]
+        return by_model(named)
 
     def report(self, catalogue: tuple[CatalogueModel, ...] | None, arrived: tuple[str, Decision] | None = None) -> WorkerState:
         outcomes: tuple[DecisionOutcome, ...] = ()

@@ -8,6 +8,7 @@ from steered_engine import catalogue_of
 
 from roost.cluster.conversations import MAX_GOSSIPED, MAX_REPORTED
 from roost.cluster.errors import InvalidField
+from roost.cluster.replica import Replica
 from roost.service.codec.report_deltas import ReportReader
 from roost.service.codec.workers import state_to_wire
 from roost.worker.core.cache.residency import Cause
@@ -59,7 +60,7 @@ def test_a_fork_is_reported_beside_its_parent():
 
 def test_a_shared_system_prompt_takes_its_space_once():
     worker = Worker()
-    worker.core.conversations.set_capacity("m", 31_000)
+    worker.core.conversations.set_capacity(Replica("m"), 31_000)
     for number in range(10):
         worker.serve(text("system", 20_000) + text(number, 1000), cached=20_000 if number else 0)
     assert len(worker.lengths()) == 10
@@ -67,7 +68,7 @@ def test_a_shared_system_prompt_takes_its_space_once():
 
 def test_a_rewound_conversation_still_takes_space_once_its_earlier_form_has_gone():
     worker = Worker()
-    worker.core.conversations.set_capacity("m", 100_000)
+    worker.core.conversations.set_capacity(Replica("m"), 100_000)
     worker.serve(text(1, 60_000), cached=0)
     rewound = text(1, 49_152) + text(2, 10_000)
     worker.serve(rewound, cached=49_152)
@@ -81,20 +82,20 @@ def test_a_rewound_conversation_still_takes_space_once_its_earlier_form_has_gone
 @pytest.mark.parametrize(("cached", "capacity_tokens"), [(20_000, 100_000), (40_000, 132_000)], ids=["cut", "whole"])
 def test_a_stated_capacity_is_exceeded_only_if_the_server_has_more(cached, capacity_tokens):
     worker = Worker()
-    worker.core.conversations.set_capacity("m", 100_000)
+    worker.core.conversations.set_capacity(Replica("m"), 100_000)
     for number in range(3):
         worker.serve(text(number, 40_000), cached=0)
     worker.serve(text(0, 40_000), cached=cached)
     for _ in range(30):
         worker.serve(text(0, 40_000), cached=40_000)
-    assert worker.core.conversations.capacity_tokens("m") == pytest.approx(capacity_tokens, rel=0.01)
+    assert worker.core.conversations.capacity_tokens(Replica("m")) == pytest.approx(capacity_tokens, rel=0.01)
 
 
 @pytest.mark.parametrize("stated_tokens", [0, 20_000, 10**7], ids=["unknown", "too low", "too high"])
 def test_cached_tokens_correct_the_capacity(stated_tokens):
     worker, rng, cache = Worker(), random.Random(1), []
     if stated_tokens:
-        worker.core.conversations.set_capacity("m", stated_tokens)
+        worker.core.conversations.set_capacity(Replica("m"), stated_tokens)
     for _ in range(600):
         number = rng.randrange(40)
         worker.serve(text(number, 5000), cached=5000 if number in cache else 0)
@@ -171,7 +172,7 @@ def test_a_turn_that_is_rerouted_while_it_waits_for_cache_leaves_no_trace(member
     worker.core.release(job, 0.0)
     worker.core.release(running, 0.0)
     assert worker.lengths() == earlier
-    work, _ = worker.core.work.work("m", 0, 0.0)
+    work, _ = worker.core.work.work(Replica("m"), 0, 0.0)
     assert (work.prefill_s, work.batch_tokens) == (0, 0)
 
 

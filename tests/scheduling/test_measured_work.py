@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.replica import Replica
 from roost.cluster.work import ModelWork, ServerSpeeds
 from roost.gossip.core.work_changes import has_work_changed, published_work
 from roost.placement.recording.state_json import state_from_json, state_to_json
@@ -143,8 +144,8 @@ def test_resting_conversations_fade_and_end_with_their_cache():
     now = worker.serve(text(0, 50_000), 1.0)
     assert worker.work(now).conversation_tokens == pytest.approx(50_000, rel=0.02)
     assert 0 < worker.work(now + 60).conversation_tokens < 25_000
-    worker.core.work.unloaded("m")
-    assert worker.core.work.work("m", 0, now + 60)[0].conversations == 0
+    worker.core.work.unloaded(Replica("m"))
+    assert worker.core.work.work(Replica("m"), 0, now + 60)[0].conversations == 0
 
 
 def test_the_fit_finds_how_context_slows_a_prefill():

@@ -7,8 +7,8 @@ import pytest
 
 from roost.cluster.errors import InvalidField, NoWorkers
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
-from roost.cluster.models.replica_names import model_of, numbered, replica_name
-from roost.cluster.models.replicas import by_model, by_replica
+from roost.cluster.models.replicas import all_replicas, by_model
+from roost.cluster.replica import Replica, from_wire_name
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 from roost.gossip.core.records import records_of, replica_records
@@ -26,16 +26,16 @@ def box(node_id="box", gpus=4, **requests_by_number):
     """Return the report of a worker with replica N of `m` on GPU N - 1, given as nN=requests."""
     numbers = {int(key[1:]): count for key, count in requests_by_number.items()}
     replicas = [
-        ModelStatus(replica_name("m", number), ModelPhase.READY, 60, count, max_parallel=8, footprint=Footprint(1, 60, 0, (number - 1,)))
+        ModelStatus("m", ModelPhase.READY, 60, count, max_parallel=8, footprint=Footprint(1, 60, 0, (number - 1,)), number=number)
         for number, count in numbers.items()
     ]
     pools = MemoryPool(HOST, 10), *[MemoryPool(f"gpu{card}", 80, 60 * (card + 1 in numbers)) for card in range(gpus)]
-    models, busy = by_model({each.name: each for each in replicas}), sum(numbers.values())
+    models, busy = by_model(replicas), sum(numbers.values())
     return WorkerState(node_id, models, slots=32, busy_slots=busy, pools=pools, memory_capacity_bytes=1000, catalogue=(MODEL,))
 
 
 def through_gossip(state, *, is_older=False):
-    counts = {name: each.in_flight for name, each in by_replica(state.models).items()}
+    counts = {each.replica: each.in_flight for each in all_replicas(state.models)}
     in_use = {name for name, count in counts.items() if count}
     records = records_of(state, Liveness.LIVE, state.catalogue, in_use) | ({} if is_older else replica_records(state, in_use, counts))
     report = RemoteWorker("box", record_from_bytes).update({key: record_to_bytes(record) for key, record in records.items()})
@@ -72,7 +72,7 @@ def test_a_report_with_a_wrong_replica_number_is_rejected(number):
 
 @pytest.mark.parametrize("name", ["m#2", "m #2", "#2 ", "m# ", "m#x ", "m#٢ ", "m#65 "])
 def test_no_other_name_is_taken_for_a_replica(name):
-    assert model_of(name) == name
+    assert from_wire_name(name) == name
 
 
 def targets(replicas, *states):
@@ -86,7 +86,7 @@ def test_replicas_spread_over_workers_before_their_gpus():
     two = targets(2, box("a", n1=0), box("b", gpus=2))
     assert (two.unchanged, two.to_load, two.replicas) == (("a",), ("b",), {})
     five = targets(5, box("a", n3=0), box("b", gpus=2))
-    assert five.replicas == {name: (numbered("m", 1), numbered("m", 2)) for name in "ab"}
+    assert five.replicas == {name: (Replica("m", 1), Replica("m", 2)) for name in "ab"}
     assert targets(2, box(n1=0, n3=0)).to_load == ()
 
 

@@ -8,6 +8,7 @@ from core_player import Request
 
 from roost.cluster.conversations import NO_CONVERSATIONS, describe
 from roost.cluster.prefix import hash_prompt
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import Liveness
 from roost.flow.last_workers import LastWorkers
 from roost.placement.inputs import Forgotten, LivenessUpdate
@@ -161,7 +162,7 @@ def test_another_tenants_conversation_is_not_used():
 def test_a_request_does_not_queue_for_a_cache_that_was_evicted(is_evicted):
     cluster = Cluster()
     home = cluster.send(text(1, 9000))
-    cluster.workers[home].core.conversations.set_capacity("m", 10_000 if is_evicted else 10**6)
+    cluster.workers[home].core.conversations.set_capacity(Replica("m"), 10_000 if is_evicted else 10**6)
     cluster.workers[home].changes = {"busy_slots": 4}
     cluster.place(home, text(2, 10_000))
     assert (cluster.route(text(1, 9500)).worker_id != home) is is_evicted
@@ -171,7 +172,7 @@ def test_a_request_does_not_queue_for_a_cache_that_was_evicted(is_evicted):
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_the_start_of_a_partly_evicted_conversation_is_expected(members, restarts):
     cluster = Cluster(count=1, members=members)
-    cluster.workers["w0"].core.conversations.set_capacity("m", 12_000)
+    cluster.workers["w0"].core.conversations.set_capacity(Replica("m"), 12_000)
     cluster.send(text(1, 8192))
     cluster.send(text(2, 10_000))
     cluster.now += 100
@@ -187,7 +188,7 @@ def test_only_the_start_of_a_partly_evicted_conversation_is_expected(members, re
 @pytest.mark.parametrize("seed", range(10))
 def test_reports_stay_valid_through_cancels_rewinds_long_responses_and_evictions(seed):
     worker, rng = Worker(), random.Random(seed)
-    worker.core.conversations.set_capacity("m", 60_000)
+    worker.core.conversations.set_capacity(Replica("m"), 60_000)
     for _ in range(150):
         prompt = text(rng.randrange(12), rng.choice((2000, 2500, 3000, 9000)))
         hashes = hash_prompt(prompt)
@@ -251,7 +252,7 @@ def test_a_conversation_leaves_a_worker_that_has_drained_and_gone():
 def test_a_recording_reproduces_these_decisions(members):
     cluster, rng = Cluster(members=members), random.Random(2)
     for worker in cluster.workers.values():
-        worker.core.conversations.set_capacity("m", 20_000)
+        worker.core.conversations.set_capacity(Replica("m"), 20_000)
     for step in range(200):
         if step == 80:
             cluster.recorded.clear()
@@ -313,7 +314,7 @@ def saving_cluster():
 
 
 def evict_all(cluster, name):
-    cluster.workers[name].core.conversations.set_capacity("m", 5000)
+    cluster.workers[name].core.conversations.set_capacity(Replica("m"), 5000)
     for seed in (7, 8):
         cluster.place(name, text(seed, 4990))
 

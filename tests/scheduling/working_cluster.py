@@ -10,6 +10,7 @@ from steered_engine import catalogue_of
 from roost.cluster.conversations import describe
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.prefix import TOKEN_BYTES, hash_prompt
+from roost.cluster.replica import Replica
 from roost.cluster.view import ClusterView
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
@@ -44,7 +45,7 @@ class Worker:
             job = self.core.arrive(Request(model), -load_s)
             self.core.lifecycle.loaded(job.lease.residency, 64, 0.0)
             self.core.release(job, 0.0)
-            self.core.conversations.set_capacity(model, cache_tokens)
+            self.core.conversations.set_capacity(Replica(model), cache_tokens)
 
     def report(self, now):
         state = replace(self._reports.next_report(now, now, None, has_catalogue=True, outcomes=(), follows=0), pools=self._pools)

@@ -4,6 +4,7 @@ After a rename in the product, rename it here too. Never rewrite the fixture.
 """
 
 from roost.cluster.models.known_models import SharedCatalogue
+from roost.cluster.replica import Replica
 from roost.cluster.tracking.worker_entry import ViewSnapshot, WorkerEntry
 from roost.cluster.worker_state import (
     CacheCounters,
@@ -66,7 +67,7 @@ def state(node_id, gpu_source, **more):
 
 
 def decision(action):
-    return Decision("d-1", "r", "w1", "w:1", action, 0.75, "why", 0.125, "affinity", True, (Move("b", 2, "w2"),), ("b",))
+    return Decision("d-1", "r", "w1", "w:1", action, 0.75, "why", 0.125, "affinity", True, (Move("b", 2, "w2"),), (Replica("b"),))
 
 
 SHARED = SharedCatalogue(CATALOGUE)
@@ -82,7 +83,7 @@ BEGINNING = events.RecordingHeader(
             10.0,
             (("d-0", Reservation("w1", "a", 2, 9.25)),),
             LearnedSnapshot((("a", 0.1),), (("a", 0.2),), DemandSnapshot(0.5, (("a", 3.0, 9.0),), (("w2", RATES),))),
-            (("w1", (("a", 4.0),)),),
+            (("w1", ((Replica("a"), 4.0),)),),
             (("b", "w1", ModelBackoff(FAILING, 30.0)),),
             SharesSnapshot(1.25, (("shop", 2.25, 8.5),)),
         ),

@@ -7,6 +7,7 @@ from gpu_reports import GB, gpu_worker
 from prometheus_client import CollectorRegistry, generate_latest
 from tier_reports import tiered_worker
 
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, ModelStatus, WorkerState
 from roost.service.telemetry.labels import MAX_LABELS
 from roost.worker.core.cache.residency import Lease, Residency
@@ -126,8 +127,8 @@ def test_the_exposition_is_what_dashboards_rely_on() -> None:
     metrics.load_ended("a", is_ok=True, seconds=0.3)
     metrics.load_ended("a", is_ok=False, seconds=0.0)
     metrics.evicted("a")
-    residency = Residency(1, "a", 40)
-    metrics.observe_effect(Grant(Job("a", 0, 1.0, CacheResult.HIT, Lease(residency), granted_at=1.25)))
+    residency = Residency(1, Replica("a"), 40)
+    metrics.observe_effect(Grant(Job(Replica("a"), 0, 1.0, CacheResult.HIT, Lease(residency), granted_at=1.25)))
     metrics.first_token("a", CacheResult.HIT, 0.5)
     metrics.generated("a")
     times = PhaseTimes(queued_s=0.0, load_s=0.0, prefill_s=0.5, decode_s=2.5)

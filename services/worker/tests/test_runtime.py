@@ -21,6 +21,7 @@ from roost.cluster.errors import (
     UnknownModel,
     WorkerDraining,
 )
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult, ModelFailure
 from roost.worker.engines.interface import FinishReason
 from roost.worker.requests.generation import StartedEvent
@@ -77,7 +78,7 @@ async def test_a_load_starts_at_arrival_before_a_slot_is_free() -> None:
         running = generate(here.runtime, "a")
         await here.until(lambda: here.runtime.core.slots.busy == 1)
         waiting = generate(here.runtime, "b")
-        await here.until(lambda: here.runtime.core.cache.find("b") is CacheResult.HIT)
+        await here.until(lambda: here.runtime.core.cache.find(Replica("b")) is CacheResult.HIT)
         assert here.runtime.core.slots.queue_depth == 1
         here.engine.let_tokens()
         assert (await waiting.completed()).times.queued_s > 0
@@ -307,7 +308,7 @@ async def test_an_idle_model_that_crashes_is_dropped() -> None:
         await generate(here.runtime).completed()
         here.engine.models["a"].crash()
         await here.until(lambda: here.runtime.core.cache.used_bytes == 0)
-        assert here.runtime.core.cache.find("a") is CacheResult.COLD_START
+        assert here.runtime.core.cache.find(Replica("a")) is CacheResult.COLD_START
 
 
 async def test_loading_and_unloading_by_hand() -> None:
@@ -325,8 +326,8 @@ async def test_a_pinned_model_is_not_evicted() -> None:
         await here.runtime.load("a", is_pinned=True)
         await here.runtime.load("b")
         await here.runtime.load("c")
-        assert here.runtime.core.cache.find("a") is CacheResult.HIT
-        assert here.runtime.core.cache.find("b") is CacheResult.COLD_START
+        assert here.runtime.core.cache.find(Replica("a")) is CacheResult.HIT
+        assert here.runtime.core.cache.find(Replica("b")) is CacheResult.COLD_START
 
 
 async def test_a_model_in_use_is_not_unloaded() -> None:
@@ -406,7 +407,7 @@ async def test_a_cancelled_unload_when_free_unloads_nothing() -> None:
                 await here.runtime.unload("a", when_free=True)
         here.engine.let_tokens()
         await generation.completed()
-        assert here.runtime.core.cache.find("a") is CacheResult.HIT
+        assert here.runtime.core.cache.find(Replica("a")) is CacheResult.HIT
 
 
 async def test_an_unpinned_model_stays_until_its_memory_is_needed() -> None:
@@ -416,9 +417,9 @@ async def test_an_unpinned_model_stays_until_its_memory_is_needed() -> None:
             await here.runtime.load("b")
         assert here.runtime.unpin("a")
         assert not here.runtime.unpin("a")
-        assert here.runtime.core.cache.find("a") is CacheResult.HIT
+        assert here.runtime.core.cache.find(Replica("a")) is CacheResult.HIT
         await here.runtime.load("b")
-        assert here.runtime.core.cache.find("a") is CacheResult.COLD_START
+        assert here.runtime.core.cache.find(Replica("a")) is CacheResult.COLD_START
         with pytest.raises(UnknownModel):
             here.runtime.unpin("no-such-model")
 

@@ -3,6 +3,7 @@
 import pytest
 
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.replica import Replica
 from roost.sim import Ask, Simulation
 from roost.sim.batching.server import BatchingServer
 
@@ -68,11 +69,11 @@ def test_a_load_that_waits_for_one_gpu_lets_a_load_on_another_pass():
     cache = simulation.machines[0].core.cache
     specs = {each.name: each for each in simulation.machines[0].core.catalogue}
     for name in "abcd":
-        acquired = cache.acquire(name, specs[name].memory_bytes, 0.0, ("a",), specs[name].footprint)
+        acquired = cache.acquire(Replica(name), specs[name].memory_bytes, 0.0, (Replica("a"),), specs[name].footprint)
         cache.loaded(acquired.lease.residency, 8, 0.0)
-    assert [each.name for each in cache.waiting] == ["c"]
-    assert cache.get("a").is_draining
-    assert cache.get("d").cards == cache.get("b").cards
+    assert [each.model for each in cache.waiting] == ["c"]
+    assert cache.get(Replica("a")).is_draining
+    assert cache.get(Replica("d")).cards == cache.get(Replica("b")).cards
 
 
 def test_a_conversation_returns_to_its_replica():

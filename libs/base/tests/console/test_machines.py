@@ -32,7 +32,7 @@ def test_a_slow_first_load_is_no_problem_and_neither_is_the_load_behind_it(timin
 
 def test_each_replica_is_on_its_own_cards_with_its_own_state():
     first = ModelStatus("m", ModelPhase.READY, GB, in_flight=2, footprint=Footprint(1, GB, 0, (0,)))
-    second = ModelStatus("m#2 ", ModelPhase.LOADING, 2 * GB, footprint=Footprint(2, GB, 0, (1, 2)), overdue_s=9.0)
+    second = ModelStatus("m", ModelPhase.LOADING, 2 * GB, footprint=Footprint(2, GB, 0, (1, 2)), overdue_s=9.0, number=2)
     [machine] = machines_of([live(replace(gpu_worker("w", 3), models={"m": merged([first, second])}, timings=MEASURED))])
     assert held(machine) == {"gpu0": [("m #1", "busy")], "gpu1": [("m #2", "overdue")], "gpu2": [("m #2", "overdue")], "RAM": []}
     assert machine["workers"][0]["problems"] == [("load_overdue", "m")]

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.errors import RoostError
+from roost.cluster.replica import Replica
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.config import SchedulerConfig
@@ -61,7 +62,7 @@ DECISIONS = st.sampled_from(
         Decision("c1-2", "", "w2", "", Action.COLD_START, 0.0, "", 0.0, ""),
         replace(PLAIN, decision_id=""),
         replace(PLAIN, waited_for_load=True),
-        replace(PLAIN, spare_copies=("sim-b",)),
+        replace(PLAIN, spare_copies=(Replica("sim-b"),)),
         replace(PLAIN, moves=(Move("sim-b", 2, "w2"),)),
     ]
 )

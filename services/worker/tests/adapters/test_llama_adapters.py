@@ -14,6 +14,7 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField, ModelInUse, ModelLoadFailed, NotServedHere, UnknownModel
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.replica import Replica
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.adapters import files
 from roost.worker.requests.generation import GenerationRequest, NumberedToken, StartedEvent
@@ -131,7 +132,7 @@ async def test_an_adapter_added_by_a_reload_restarts_a_pinned_base_and_loses_no_
         async with aclosing(running.runtime.generate(GenerationRequest(model="base", prompt=PROMPT, max_tokens=40))) as events:
             begun = await anext(event async for event in events if isinstance(event, NumberedToken))
             others = asyncio.gather(*(complete(running, name, max_tokens=40) for name in ("new", "base") * 3))
-            await eventually(lambda: running.runtime.core.cache.get("base").is_outdated)
+            await eventually(lambda: running.runtime.core.cache.get(Replica("base")).is_outdated)
             assert begun.text + "".join([event.text async for event in events if isinstance(event, NumberedToken)]) == plain
         texts = await others
         assert texts == [texts[0], plain] * 3

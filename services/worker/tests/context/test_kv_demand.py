@@ -12,6 +12,7 @@ from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.errors import InvalidField, UnknownModel
+from roost.cluster.replica import Replica
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
@@ -50,7 +51,7 @@ async def token_indexes(events):
 
 
 def cache(running, model):
-    spec = running.runtime.preparation.recipes.running[model].spec
+    spec = running.runtime.preparation.recipes.running[Replica(model)].spec
     return spec.total_context_tokens, spec.max_parallel
 
 
@@ -172,7 +173,7 @@ async def test_a_removed_model_restarts_to_finish_an_answer_and_is_then_unloaded
             await generate(running, "a")
         assert await token_indexes(events) == list(range(1, 900))
         await eventually(lambda: "a" not in running.runtime.core.catalogue)
-        assert running.runtime.core.cache.get("a") is None
+        assert running.runtime.core.cache.get(Replica("a")) is None
 
 
 async def test_a_model_that_is_removed_after_a_bad_edit_finishes_an_answer_on_its_working_entry(file, tmp_path):
@@ -189,7 +190,7 @@ async def test_a_removed_models_background_answer_waits_for_its_larger_cache(fil
         core = running.runtime.core
         for model in "ab":
             await generate(running, model)
-            core.cache.get(model).recent_until = math.inf
+            core.cache.get(Replica(model)).recent_until = math.inf
         rest = asyncio.create_task(token_indexes(await begin_answer(running, "a", 1500, 600, is_background=True)))
         await eventually(lambda: core.slots.waits.parked)
         await set_models(running, tmp_path, entries(file, "b"))

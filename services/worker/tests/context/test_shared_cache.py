@@ -19,6 +19,7 @@ from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import HandedOver, InvalidField, NotServedHere
 from roost.cluster.prefix import hash_prompt
+from roost.cluster.replica import Replica
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events
 from roost.worker.core.cache.residency import Residency
@@ -297,7 +298,7 @@ async def test_a_restart_that_pauses_a_prefill_counts_as_a_load(tmp_path, monkey
         await is_in_prefill.wait()
         await post(running, COMPLETIONS, prompt=words(5000), max_tokens=2, stream=True)
         _, completed = await paused
-        residency = running.runtime.core.cache.get("m")
+        residency = running.runtime.core.cache.get(Replica("m"))
     assert completed.completion_tokens == 600
     assert completed.times.load_s == pytest.approx(residency.ready_at - residency.load_started_at)
 
@@ -378,7 +379,7 @@ async def test_a_paused_stream_does_not_go_on_with_other_weights(tmp_path, short
             pass
         TINY_KINDS["dense"](tmp_path / "new.gguf", only_words=True, seed=2).rename(tmp_path / "m.gguf")
         running.runtime.preparation.recipes.check_files("m")
-        running.runtime.core.cache.get("m").is_growing = True  # as if another request waited for a larger cache
+        running.runtime.core.cache.get(Replica("m")).is_growing = True  # as if another request waited for a larger cache
         with pytest.raises(HandedOver):
             async for _ in stream:
                 pass
@@ -502,7 +503,7 @@ async def test_the_error_for_a_long_prompt_names_the_setting_that_limits_it(tmp_
     catalogue = f'[models.m]\nsource = "path:{path}"\nlimits.context_tokens = 2048\n{keys}\n'
     async with worker_with(tmp_path, catalogue, memory="2GB", threads=1) as running:
         message = await error_for_prompt(running, 2100)
-        assert running.runtime.core.cache.get("m").option.tokens == (4096 if has_grown else 2048)
+        assert running.runtime.core.cache.get(Replica("m")).option.tokens == (4096 if has_grown else 2048)
     assert message.count("limits.context_tokens") == 1, message
 
 

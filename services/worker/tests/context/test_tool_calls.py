@@ -19,6 +19,7 @@ from structlog.testing import capture_logs
 from roost.cluster.chat import Chat as PlainChat
 from roost.cluster.chat import ChatMessage
 from roost.cluster.errors import EngineFailed, HandedOver
+from roost.cluster.replica import Replica
 from roost.relay.deltas import JoinedResponse
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
@@ -265,7 +266,7 @@ async def test_agents_that_start_during_a_call_get_one_restart_after_it_and_keep
 async def test_the_log_says_that_a_call_was_held_for_lack_of_memory(tmp_path, meter, patient):
     async with serving(tmp_path, SHORT_START, trained=8192) as running:
         await running.runtime.load("m")
-        one_agent = running.runtime.core.sizer.options_of("m").sizes.covering(12_288).holding.size_bytes
+        one_agent = running.runtime.core.sizer.options_of(Replica("m")).sizes.covering(12_288).holding.size_bytes
     async with serving(tmp_path, SHORT_START, memory=one_agent, trained=8192) as running:
         with capture_logs() as logs:
             first, second = await endless_call(running, meter), Chat(running, "x" * 1000, **AGENT)
@@ -321,20 +322,20 @@ async def test_tools_that_the_template_cannot_show_are_rejected_and_get_no_cache
     async with serving(tmp_path, TEXT, PLAIN) as running:
         errors = await asyncio.gather(*(Chat(running, str(number), **AGENT).task for number in range(4)), return_exceptions=True)
         assert [error.field for error in errors] == ["tools"] * 4
-        assert (running.runtime.core.loads, running.runtime.core.cache.get("m").option.tokens < 16_384) == (1, True)
+        assert (running.runtime.core.loads, running.runtime.core.cache.get(Replica("m")).option.tokens < 16_384) == (1, True)
 
 
 async def test_a_chat_takes_no_more_ram_than_one_whole_context(tmp_path):
     async with serving(tmp_path, TEXT, trained=32_768) as running:
         await Chat(running, "x" * 20_000, max_tokens=32_000).answer()
-        one_context = running.runtime.core.sizer.options_of("m").sizes.covering(32_768)
-        assert running.runtime.core.cache.get("m").holding.size_bytes <= one_context.holding.size_bytes
+        one_context = running.runtime.core.sizer.options_of(Replica("m")).sizes.covering(32_768)
+        assert running.runtime.core.cache.get(Replica("m")).holding.size_bytes <= one_context.holding.size_bytes
 
 
 async def test_a_stated_context_still_gets_space_for_a_second_agent(tmp_path):
     async with serving(tmp_path, FORCED, keys="limits.context_tokens = 8192", trained=32_768) as running:
         await Chat(running, "x" * 1000, **AGENT).answer()
-        assert running.runtime.preparation.recipes.running["m"].spec.cache_tokens >= 2 * 8192
+        assert running.runtime.preparation.recipes.running[Replica("m")].spec.cache_tokens >= 2 * 8192
 
 
 async def test_the_space_for_later_agents_does_not_thin_out_the_first_ones_checkpoints(tmp_path, small_start):
@@ -342,7 +343,7 @@ async def test_the_space_for_later_agents_does_not_thin_out_the_first_ones_check
     for slots in (2, 4):
         async with serving(tmp_path, FORCED, keys=f"limits.parallel = {slots}", trained=131_072) as running:
             await Chat(running, "x" * 1000, **AGENT).answer()
-            spec = running.runtime.preparation.recipes.running["m"].spec
+            spec = running.runtime.preparation.recipes.running[Replica("m")].spec
             spacings.append((spec.cache_tokens, checkpoint_spacing_of(spec)))
     assert spacings[1][0] > 1.5 * spacings[0][0]
     assert spacings[1][1] == pytest.approx(spacings[0][1], rel=0.05)
@@ -352,10 +353,10 @@ async def test_the_space_for_a_second_agent_leaves_another_model_that_for_its_fi
     other = f'[models.other]\nsource = "path:{tmp_path}/m.gguf"'
     async with serving(tmp_path, keys=other) as running:
         await running.runtime.load("m")
-        agents_bytes = running.runtime.core.sizer.options_of("m").sizes.covering(12_288).holding.size_bytes
+        agents_bytes = running.runtime.core.sizer.options_of(Replica("m")).sizes.covering(12_288).holding.size_bytes
     async with serving(tmp_path, keys=other, memory=2 * agents_bytes + 1000) as running:
         await Chat(running, "x" * 1000, **AGENT).answer()
-        assert running.runtime.core.cache.get("m").holding.size_bytes <= agents_bytes
+        assert running.runtime.core.cache.get(Replica("m")).holding.size_bytes <= agents_bytes
 
 
 @needs_meter
@@ -378,7 +379,7 @@ async def test_a_stream_that_cannot_pause_does_not_start_on_a_server_that_is_abo
     async def claim_during_a_restart(slots, response, prompt):
         if not others:
             others.append(Chat(running, "x" * 25_000, max_tokens=1))
-            await eventually(lambda: running.runtime.core.cache.get("m").is_growing)
+            await eventually(lambda: running.runtime.core.cache.get(Replica("m")).is_growing)
         return await claim_for_response(slots, response, prompt)
 
     monkeypatch.setattr(pool, "claim_for_response", claim_during_a_restart)

@@ -9,6 +9,7 @@ from worker_world import generate, world
 
 from roost.cluster.errors import HandedOver
 from roost.cluster.limits import REROUTE_ATTEMPTS
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.scheduler.admin.codec import command_to_wire
 from roost.scheduler.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
@@ -78,7 +79,7 @@ async def test_a_waiting_unload_can_be_cancelled() -> None:
         assert (await unloading).code == code_pb2.CANCELLED
         here.engine.let_tokens()
         await generation.completed()
-        assert here.runtime.core.cache.find("a") is CacheResult.HIT
+        assert here.runtime.core.cache.find(Replica("a")) is CacheResult.HIT
 
 
 async def test_cancelling_a_finished_or_unknown_command_changes_nothing() -> None:
@@ -87,7 +88,7 @@ async def test_cancelling_a_finished_or_unknown_command_changes_nothing() -> Non
         assert (await handler.execute(command(1, LoadModel("a", is_pinned=True)))).code == code_pb2.OK
         for command_id in ("c-1", "c-99"):
             assert (await handler.execute(command(2, Cancel(command_id)))).code == code_pb2.OK
-        assert here.runtime.core.cache.find("a") is CacheResult.HIT
+        assert here.runtime.core.cache.find(Replica("a")) is CacheResult.HIT
         assert (await handler.execute(command(3, UnpinModel("a")))).code == code_pb2.OK
         assert here.runtime.core.cache.pinned_bytes == 0
 

@@ -200,11 +200,11 @@ async def test_once_it_is_quiet_every_loaded_model_has_the_recipe_of_its_entry_o
         await machine.until(lambda: machine.is_quiet() and set(core.catalogue.names) == machine.entries.keys())
 
         for resident in core.cache.resident:
-            model, entry = machine.engine.models[resident.name], machine.entries[resident.name]
+            model, entry = machine.engine.models[resident.model], machine.entries[resident.model]
             if entry["threads"] == BROKEN:
-                assert machine.failures(resident.name)
+                assert machine.failures(resident.model)
             else:
                 assert (model.spec.options["threads"], model.spec.size_bytes) == (entry["threads"], entry["size"] * MB)
-            assert model.inode == (tmp_path / f"{resident.name}.gguf").stat().st_ino
+            assert model.inode == (tmp_path / f"{resident.model}.gguf").stat().st_ino
             assert resident.size_bytes == model.spec.memory_bytes
-        assert machine.engine.memory_mb == sum(machine.engine.models[each.name].spec.size_bytes // MB for each in core.cache.resident)
+        assert machine.engine.memory_mb == sum(machine.engine.models[each.model].spec.size_bytes // MB for each in core.cache.resident)

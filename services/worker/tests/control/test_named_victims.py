@@ -9,6 +9,7 @@ from worker_world import World, generate, world
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.victims import Victims
 from roost.cluster.names import MAX_NAMED_VICTIMS
+from roost.cluster.replica import Replica
 from roost.scheduler.admin.codec import command_to_wire
 from roost.scheduler.admin.commands import Command, LoadModel
 from roost.worker.control.schedulers.commands import CommandHandler
@@ -21,21 +22,21 @@ async def fill(here: World, *, pins_b: bool = False) -> None:
 
 
 def resident(here: World) -> str:
-    return "".join(sorted(each.name for each in here.runtime.core.cache.resident))
+    return "".join(sorted(each.model for each in here.runtime.core.cache.resident))
 
 
 @pytest.mark.parametrize(("spare", "left"), [((), "bc"), (("b",), "ac"), (("unheard-of", "b", "a"), "ac"), (("c",), "bc")])
 async def test_a_spare_replica_is_evicted_before_the_least_recently_used_model(spare: tuple[str, ...], left: str) -> None:
     async with world() as here:
         await fill(here)
-        await generate(here.runtime, "c", spare_copies=spare).completed()
+        await generate(here.runtime, "c", spare_copies=tuple(map(Replica, spare))).completed()
         assert resident(here) == left
 
 
 async def test_nothing_is_evicted_if_memory_is_free() -> None:
     async with world(budget_mb=120) as here:
         await fill(here)
-        await generate(here.runtime, "c", spare_copies=("b",)).completed()
+        await generate(here.runtime, "c", spare_copies=(Replica("b"),)).completed()
         assert resident(here) == "abc"
 
 
@@ -43,8 +44,8 @@ async def test_a_request_cannot_evict_a_model_in_use() -> None:
     async with world() as here:
         await fill(here)
         cache = here.runtime.core.cache
-        held = cache.acquire("b", 0, time.monotonic()).lease
-        await generate(here.runtime, "c", spare_copies=("b",)).completed()
+        held = cache.acquire(Replica("b"), 0, time.monotonic()).lease
+        await generate(here.runtime, "c", spare_copies=(Replica("b"),)).completed()
         assert resident(here) == "bc"
         assert not held.residency.is_draining
 
@@ -53,7 +54,7 @@ async def test_a_request_cannot_evict_a_model_in_use() -> None:
 async def test_a_command_evicts_its_named_victims_unless_they_are_pinned(is_pinned: bool, left: str) -> None:  # noqa: FBT001
     async with world() as here:
         await fill(here, pins_b=is_pinned)
-        command = command_to_wire(Command("c-1", LoadModel("c", victims=Victims(("b",)))))
+        command = command_to_wire(Command("c-1", LoadModel("c", victims=Victims((Replica("b"),)))))
         assert not (await CommandHandler(here.runtime, clock=time.monotonic).execute(command)).code
         assert resident(here) == left
 
@@ -72,14 +73,18 @@ async def test_a_command_does_not_wait_for_a_spare_replica_that_is_now_in_use(
     async with world() as here:
         await fill(here)
         if is_used:
-            here.runtime.core.cache.acquire("b", 0, time.monotonic())
-        command = command_to_wire(Command("c-1", LoadModel("c", victims=Victims(spare_copies=("b",), evicts_no_other=evicts_no_other))))
+            here.runtime.core.cache.acquire(Replica("b"), 0, time.monotonic())
+        command = command_to_wire(
+            Command("c-1", LoadModel("c", victims=Victims(spare_copies=(Replica("b"),), evicts_no_other=evicts_no_other)))
+        )
         assert ((await CommandHandler(here.runtime, clock=time.monotonic).execute(command)).reason, resident(here)) == (reason, left)
 
 
 async def execute_load(here: World, model: str, *in_place_of: str) -> str:
     """Return the rejection of a load command that may evict only its named victims."""
-    command = command_to_wire(Command(f"c-{model}", LoadModel(model, victims=Victims(in_place_of, evicts_no_other=True))))
+    command = command_to_wire(
+        Command(f"c-{model}", LoadModel(model, victims=Victims(tuple(map(Replica, in_place_of)), evicts_no_other=True)))
+    )
     return (await CommandHandler(here.runtime, clock=time.monotonic).execute(command)).reason
 
 

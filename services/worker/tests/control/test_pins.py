@@ -94,7 +94,7 @@ async def test_a_pin_outlasts_a_crash_and_new_settings_but_not_the_models_remova
         write_models(tmp_path, "bc")
         await worker.reload()
     async with start() as (worker, _):
-        assert not worker.runtime.pins.names
+        assert not worker.runtime.pins.replicas
 
 
 async def test_a_pin_waits_for_a_model_that_is_not_listed_yet(start, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from server_worker import worker_with
 from tiny_gguf import TINY_KINDS
 
 from roost.cluster.chat import Chat, ChatMessage
+from roost.cluster.replica import Replica
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.conversations import store
@@ -78,7 +79,7 @@ async def cancel_after(running, tokens, messages, tenant=""):
 
 
 def ready_entry(running):
-    return running.runtime.core.cache.get("m") if "m" in running.reporter.state().ready_models else None
+    return running.runtime.core.cache.get(Replica("m")) if "m" in running.reporter.state().ready_models else None
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -7,6 +7,7 @@ import httpx
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
 
+from roost.cluster.replica import Replica
 from roost.worker.engines.interface import ServerLoad
 from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_metrics, server_load_in
 from roost.worker.hosting import server_loads
@@ -65,7 +66,7 @@ async def test_a_server_that_is_too_busy_for_its_metrics_is_not_taken_to_have_no
     conversations = SimpleNamespace(set_capacity=lambda _, tokens: learned.set_result(tokens))
     loads = server_loads.ServerLoads(SimpleNamespace(conversations=conversations, slots=SimpleNamespace(running=lambda _: 0)), None, float)
     async with httpx.AsyncClient(transport=httpx.MockTransport(respond)) as client:
-        residency = SimpleNamespace(name="m", has_paged_cache=False)
+        residency = SimpleNamespace(replica=Replica("m"), model="m", has_paged_cache=False)
         following = asyncio.create_task(loads.follow(SimpleNamespace(cache_tokens=cache_tokens), residency))
         await asyncio.wait([following, learned], return_when=asyncio.FIRST_COMPLETED)
         following.cancel()

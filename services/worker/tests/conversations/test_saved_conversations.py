@@ -29,6 +29,7 @@ from tiny_encoders import write_tiny_projector
 from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
 from roost.cluster.prefix import hash_text
+from roost.cluster.replica import Replica
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.conversations import files, returns, store, transfer
 from roost.worker.conversations.saved import SavedConversation
@@ -261,7 +262,7 @@ async def test_a_server_that_waits_for_its_disk_is_not_hung(tmp_path, monkeypatc
         await running.runtime.unload("m")
         returning = asyncio.create_task(talk.turn(running))
         await eventually(lambda: pipes)
-        entry = running.runtime.core.cache.get("m")
+        entry = running.runtime.core.cache.get(Replica("m"))
         await asyncio.sleep(0.5)
         other = asyncio.create_task(Talk(1).turn(running))
         if is_cancelled:
@@ -270,7 +271,7 @@ async def test_a_server_that_waits_for_its_disk_is_not_hung(tmp_path, monkeypatc
         os.close(await asyncio.to_thread(os.open, pipes[0], os.O_WRONLY))
         await other
         await asyncio.wait({returning})
-        assert running.runtime.core.cache.get("m") is entry
+        assert running.runtime.core.cache.get(Replica("m")) is entry
         assert is_cancelled or (returning.result() == 0 and talk.messages == await undisturbed(running))
 
 
@@ -529,7 +530,7 @@ async def test_changed_weights_cost_a_prefill(tmp_path):
 
 
 def server_pid(running):
-    return running.runtime.host.model_of(running.runtime.core.cache.get("m")).pid
+    return running.runtime.host.model_of(running.runtime.core.cache.get(Replica("m"))).pid
 
 
 @pytest.mark.parametrize("where", ["before", "during"])

@@ -3,6 +3,7 @@
 import pytest
 
 from roost.cluster.catalogue import parse_catalogue
+from roost.cluster.replica import Replica
 from roost.worker.core.agent_tasks import TaskStep
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.worker_core import Capacity, WorkerCore
@@ -20,7 +21,7 @@ def send(core, model, now, priority=0, **more):
 
 
 def load(core, model, now):
-    core.lifecycle.loaded(core.cache.get(model), 4, now)
+    core.lifecycle.loaded(core.cache.get(Replica(model)), 4, now)
 
 
 def call_tool(core, job, now):
@@ -29,7 +30,7 @@ def call_tool(core, job, now):
 
 
 def ready(core):
-    return {each.name for each in core.cache.resident if each.stage is Stage.READY}
+    return {each.model for each in core.cache.resident if each.stage is Stage.READY}
 
 
 @pytest.mark.parametrize(

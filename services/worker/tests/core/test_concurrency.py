@@ -44,7 +44,7 @@ class Worker:
     def settle(self):
         for effect in self.core.effects():
             if isinstance(effect, StartLoad):
-                self.core.lifecycle.loaded(effect.residency, self.core.catalogue.get(effect.residency.name).max_parallel, 0.0)
+                self.core.lifecycle.loaded(effect.residency, self.core.catalogue.get(effect.residency.model).max_parallel, 0.0)
             elif isinstance(effect, Close):
                 self.core.lifecycle.closed(effect.residency, 0.0)
 

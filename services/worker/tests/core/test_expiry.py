@@ -8,6 +8,7 @@ from steered_engine import catalogue_of
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.models.replica_bounds import ReplicaBounds
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.service.auth.callers import Caller, caller
 from roost.service.auth.roles import Role
@@ -33,7 +34,7 @@ def used_by_ada(**settings) -> WorkerCore:
 
 def is_loaded_at(core: WorkerCore, now: float) -> bool:
     core.commands.unload_idle(now)
-    return core.cache.find("m") is not CacheResult.COLD_START
+    return core.cache.find(Replica("m")) is not CacheResult.COLD_START
 
 
 def test_the_only_caller_unloads_a_model_at_once_and_is_named_in_its_history():

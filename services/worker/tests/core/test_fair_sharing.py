@@ -7,6 +7,7 @@ from core_player import MB, Request
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import NoCapacity
+from roost.cluster.replica import Replica
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.model_cache import MAX_WAITING_LOADS
 from roost.worker.core.effects import Close, Grant, Reject, StartLoad
@@ -41,9 +42,9 @@ class SteppedWorker:
                         self.served.append(job)
                     case StartLoad(residency):
                         self.loading.append(residency)
-                        self.loads.append(residency.name)
+                        self.loads.append(residency.model)
                     case Close(residency, _):
-                        self.evicted.append(residency.name)
+                        self.evicted.append(residency.model)
                         self.core.lifecycle.closed(residency, self.now)
                     case Reject(job, error):
                         self.rejected.append((job, error))
@@ -177,7 +178,7 @@ def test_a_flood_across_models_evicts_its_own_models_and_not_a_quiet_tenants_idl
     worker.send(QUIET, "m0")
     worker.finish()
     for number in (1, 2, 3):
-        worker.send(FLOOD, f"m{number}", spare_copies=("m0",))
+        worker.send(FLOOD, f"m{number}", spare_copies=(Replica("m0"),))
     worker.finish()
     assert worker.evicted == ["m1", "m2"]
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 from steered_engine import catalogue_of
 
 from roost.cluster.catalogue import Catalogue
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import StartLoad
 from roost.worker.core.worker_core import Capacity, WorkerCore
@@ -23,7 +24,7 @@ def core_with(name: str, *, is_pinned: bool = False) -> WorkerCore:
 
 def is_loaded_at(core: WorkerCore, name: str, now: float) -> bool:
     core.commands.unload_idle(now)
-    return core.cache.find(name) is CacheResult.HIT
+    return core.cache.find(Replica(name)) is CacheResult.HIT
 
 
 def test_an_idle_model_is_unloaded_at_its_idle_timeout_and_not_before() -> None:

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import Lease, Residency, Stage
 from roost.worker.core.jobs import Job
@@ -11,11 +12,13 @@ from roost.worker.core.slots import Slots
 
 
 def residency(name: str, *, is_ready: bool = True, max_parallel: int = 8) -> Residency:
-    return Residency(key=1, name=name, size_bytes=1, stage=Stage.READY if is_ready else Stage.LOADING, max_parallel=max_parallel)
+    return Residency(
+        key=1, replica=Replica(name), size_bytes=1, stage=Stage.READY if is_ready else Stage.LOADING, max_parallel=max_parallel
+    )
 
 
 def job(model: Residency, priority: int = 0) -> Job:
-    return Job(model=model.name, priority=priority, accepted_at=0.0, cache_result=CacheResult.HIT, lease=Lease(model))
+    return Job(replica=model.replica, priority=priority, accepted_at=0.0, cache_result=CacheResult.HIT, lease=Lease(model))
 
 
 def start(slots: Slots, now: float = 0.0) -> Job | None:
@@ -55,7 +58,7 @@ def test_time_queued_in_a_scheduler_counts_towards_aging() -> None:
     slots = Slots(1, queue_capacity=8, aging_s=1.0)
     low = job(residency("a"), 0)
     slots.admit(job(residency("a"), 5), 0.0)
-    assert (slots.position("a", 0, 0.0), slots.position("a", 0, 0.0, 6.0)) == (1, 0)
+    assert (slots.position(Replica("a"), 0, 0.0), slots.position(Replica("a"), 0, 0.0, 6.0)) == (1, 0)
     slots.admit(low, 0.0, 6.0)
     assert slots.next(0.0) is low
 
@@ -139,10 +142,10 @@ def test_cancelling_frees_a_jobs_slot_or_queue_position() -> None:
     slots.admit(running, 0.0)
     slots.admit(waiting, 0.0)
     slots.next(0.0)
-    assert (slots.running("a"), slots.queued("a")) == (1, 1)
+    assert (slots.running(Replica("a")), slots.queued(Replica("a"))) == (1, 1)
     slots.release(waiting)
     slots.release(running)
-    assert (slots.busy, slots.queue_depth, slots.running("a"), slots.queued("a")) == (0, 0, 0, 0)
+    assert (slots.busy, slots.queue_depth, slots.running(Replica("a")), slots.queued(Replica("a"))) == (0, 0, 0, 0)
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.sampled_from("ab"), st.booleans()), max_size=40))
@@ -175,11 +178,11 @@ def test_a_job_starts_immediately_only_if_it_would_be_next_anyway() -> None:
     assert not slots.try_start(job(loading), 0.0)
     first = job(ready)
     assert slots.try_start(first, 1.0)
-    assert (first.granted_at, slots.busy, slots.running("a"), slots.queued("a")) == (1.0, 1, 1, 0)
+    assert (first.granted_at, slots.busy, slots.running(Replica("a")), slots.queued(Replica("a"))) == (1.0, 1, 1, 0)
     slots.admit(job(loading), 1.0)
     assert not slots.try_start(job(ready), 1.0)  # a queued job goes first
     slots.release(first)
-    assert (slots.busy, slots.running("a")) == (0, 0)
+    assert (slots.busy, slots.running(Replica("a"))) == (0, 0)
 
 
 @pytest.mark.parametrize(("backlog_priority", "other_priority"), [(0, 5), (0, 1), (0, 0)])

@@ -10,6 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity, RoostError, WorkerDraining
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import MIN_READY_IN_S, CacheResult, ModelPhase, ModelStatus, WorkerState
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.residency import Residency, Stage
@@ -30,8 +31,8 @@ def one_pass(core: WorkerCore, now: float) -> Iterator[ModelStatus]:
     """Recompute the model statuses from scratch."""
 
     def status(residency: Residency, phase: ModelPhase, ready_in_s: float) -> ModelStatus:
-        name, size_bytes = residency.name, residency.size_bytes if residency.has_memory else 0
-        running, queued = core.slots.running(name), core.slots.queued(name)
+        name, size_bytes = residency.model, residency.size_bytes if residency.has_memory else 0
+        running, queued = core.slots.running(Replica(name)), core.slots.queued(Replica(name))
         parallel = residency.max_parallel if phase is ModelPhase.READY else core.catalogue.get(name).max_parallel
         return ModelStatus(name, phase, size_bytes, running, queued, ready_in_s, residency.is_pinned, parallel)
 
@@ -40,12 +41,12 @@ def one_pass(core: WorkerCore, now: float) -> Iterator[ModelStatus]:
         if residency.takes_new_requests:
             yield status(residency, ModelPhase.READY, 0.0)
         elif residency.stage is Stage.LOADING:
-            remaining_s = max(MIN_READY_IN_S, abs(core.expected.load_s(residency.name) - (now - residency.load_started_at)))
+            remaining_s = max(MIN_READY_IN_S, abs(core.expected.load_s(residency.model) - (now - residency.load_started_at)))
             waiting_s = max(waiting_s, remaining_s)
             yield status(residency, ModelPhase.LOADING, remaining_s)
-    waiting_s += max((core.expected.service_s(each.name) for each in core.cache.resident if each.is_draining), default=0.0)
+    waiting_s += max((core.expected.service_s(each.model) for each in core.cache.resident if each.is_draining), default=0.0)
     for residency in core.cache.waiting:
-        waiting_s += max(MIN_READY_IN_S, core.expected.load_s(residency.name))
+        waiting_s += max(MIN_READY_IN_S, core.expected.load_s(residency.model))
         blocked_s = max([now - each.running_since for each in residency.blocked_by], default=0.0)
         yield status(residency, ModelPhase.LOADING, waiting_s + blocked_s)
 
@@ -115,7 +116,7 @@ class CoreWorld(RuleBasedStateMachine):
 
     @rule(name=names, priority=st.integers(0, 9), has_waited=st.booleans(), sender=st.integers(0, 3))
     def arrive(self, name: str, priority: int, has_waited: bool, sender: int) -> None:  # noqa: FBT001  # hypothesis names it
-        found, tenant = self.core.cache.find(name), self.tenants[sender % len(self.tenants)]
+        found, tenant = self.core.cache.find(Replica(name)), self.tenants[sender % len(self.tenants)]
         try:
             job = self.core.arrive(
                 Request(name, priority, f"d-{self.arrived}", has_waited, tenant=tenant), self.now, waited_s=3.0 * has_waited
@@ -155,7 +156,7 @@ class CoreWorld(RuleBasedStateMachine):
         if is_ok:
             self.core.lifecycle.loaded(residency, parallel, self.now)
         else:
-            self.core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "injected failure"), self.now)
+            self.core.lifecycle.failed(residency, ModelLoadFailed(residency.model, "injected failure"), self.now)
         self.act()
 
     @precondition(lambda self: self.closing)
@@ -168,7 +169,7 @@ class CoreWorld(RuleBasedStateMachine):
 
     @rule(name=names)
     def lose(self, name: str) -> None:
-        for residency in [each for each in self.core.cache.resident if each.name == name]:
+        for residency in [each for each in self.core.cache.resident if each.model == name]:
             self.core.lifecycle.lost(residency, self.now)
             for job in [each for each in self.running if each.lease.residency is residency]:
                 self.running.discard(job)

@@ -9,6 +9,7 @@ from steered_engine import SteeredEngine
 from worker_world import generate, serving, settings_for, world
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.app import worker
 from roost.worker.execution.runtime import Runtime
@@ -69,8 +70,8 @@ async def test_a_watch_that_breaks_loses_its_model_only() -> None:
         await here.runtime.load("a")
         await here.runtime.load("b")
         here.engine.models["a"].crashed.set_exception(ConnectionResetError("the watch broke"))
-        await here.until(lambda: here.runtime.core.cache.find("a") is CacheResult.COLD_START)
-        assert here.runtime.core.cache.find("b") is CacheResult.HIT
+        await here.until(lambda: here.runtime.core.cache.find(Replica("a")) is CacheResult.COLD_START)
+        assert here.runtime.core.cache.find(Replica("b")) is CacheResult.HIT
         await generate(here.runtime, "a").completed()
 
 

@@ -8,6 +8,7 @@ from engine_subjects import needs_xllamacpp
 from server_worker import complete, processes_of, stand_in, worker_with
 from tiny_gguf import write_tiny_gguf
 
+from roost.cluster.replica import Replica
 from roost.service.process import cpu_limit
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
@@ -22,7 +23,7 @@ def six_cores(monkeypatch):
 
 
 def loaded(running):
-    return running.runtime.host.model_of(running.runtime.core.cache.get("m"))
+    return running.runtime.host.model_of(running.runtime.core.cache.get(Replica("m")))
 
 
 @needs_xllamacpp

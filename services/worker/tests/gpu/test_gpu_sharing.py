@@ -12,6 +12,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed
+from roost.cluster.replica import Replica
 from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = pytest.mark.slow
@@ -30,7 +31,7 @@ def embedder(folder):
 
 
 def is_on_gpu(running, model):
-    held = running.runtime.core.cache.get(model)
+    held = running.runtime.core.cache.get(Replica(model))
     return held is not None and held.footprint is not None and bool(held.footprint.cards) and model in ready(running)
 
 
@@ -65,7 +66,7 @@ async def test_a_squeezed_model_returns_to_the_gpu_when_it_is_idle_and_there_is_
         await eventually(lambda: running.runtime.core.loads == 2)
         await generate(running, "a")
         assert gpus.used(0) > 30 * 680_000
-        assert running.runtime.core.cache.get("a").is_pinned
+        assert running.runtime.core.cache.get(Replica("a")).is_pinned
     assert not gpus.failures()
 
 
@@ -76,7 +77,7 @@ async def test_a_server_that_runs_out_of_memory_while_it_runs_gets_more_at_its_n
             await generate(running, model)
         with pytest.raises(EngineFailed):
             await complete(running, "a", "vram=25")
-        await eventually(lambda: running.runtime.core.cache.get("a") is None)
+        await eventually(lambda: running.runtime.core.cache.get(Replica("a")) is None)
         assert footprint(running, "a").gpu_bytes > 55 * MB
 
 
@@ -137,16 +138,16 @@ async def test_a_long_prompt_pushes_layers_off_the_gpu_until_it_has_faded(tmp_pa
     file = write_tiny_gguf(tmp_path / "m.gguf", trained=16_384, blocks=8)
     async with gpu_worker(tmp_path, f'[models.m]\nsource = "path:{file}"\n', threads=1) as running:
         await generate(running, "m")
-        first = running.runtime.core.cache.get("m").option
+        first = running.runtime.core.cache.get(Replica("m")).option
         assert (first.tokens > 4096, first.offloaded_bytes) == (True, 0)
         request = GenerationRequest(model="m", prompt="b" * (first.tokens + 100), max_tokens=1)
         assert [event async for event in running.runtime.generate(request)]
-        assert running.runtime.core.cache.get("m").option.offloaded_bytes
+        assert running.runtime.core.cache.get(Replica("m")).option.offloaded_bytes
         monkeypatch.setattr("roost.worker.core.memory.demand.MIN_FADE_S", 0.0)
         await generate(running, "m")
         set_load_s(running, 0.01, "m")
         await eventually(lambda: running.runtime.core.loads == 3)
-        assert not running.runtime.core.cache.get("m").option.offloaded_bytes
+        assert not running.runtime.core.cache.get(Replica("m")).option.offloaded_bytes
     assert not gpus.failures()
 
 

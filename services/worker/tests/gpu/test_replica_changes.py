@@ -11,7 +11,7 @@ from tiny_adapters import write_adapters
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
-from roost.cluster.models.replica_names import numbered
+from roost.cluster.replica import Replica
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 
@@ -22,11 +22,11 @@ async def generate(running, model="m", prompt="hello", **fields):
 
 async def load_both(running, **options):
     for number in (1, 2):
-        await running.runtime.load(numbered("m", number), **options)
+        await running.runtime.load(Replica("m", number), **options)
 
 
 def resident(running):
-    return [each.name for each in running.runtime.core.cache.resident]
+    return [each.replica.key for each in running.runtime.core.cache.resident]
 
 
 @pytest.mark.parametrize("replica", [1, 2])
@@ -34,7 +34,7 @@ async def test_a_prompt_that_needs_both_gpus_displaces_the_sibling(tmp_path, mon
     gpus = StandInGpus(tmp_path / "gpus", [SMALL_CARD] * 2, context_bytes=2 * MB).install(monkeypatch)
     file = write_tiny_gguf(tmp_path / "long.gguf", blocks=4, trained=16384)
     async with gpu_worker(tmp_path, f'[models.m]\nsource = "path:{file}"\n') as running:
-        sizes = running.runtime.preparation.recipes.options_of("m").sizes
+        sizes = running.runtime.preparation.recipes.options_of(Replica("m")).sizes
         tokens = next(each for each in range(4096, 16385, 512) if sizes.covering(each).gpus == 2)
         await load_both(running)
         await generate(running, prompt="b" * (tokens + 100), replica=replica)
@@ -58,7 +58,7 @@ async def test_an_entry_without_room_for_both_replicas_leaves_one(tmp_path, monk
 async def test_the_pin_of_a_second_replica_passes_to_the_only_one(tmp_path, monkeypatch):
     StandInGpus(tmp_path / "gpus", [CARD] * 2, llama_cpp=False).install(monkeypatch)
     async with gpu_worker(tmp_path, server("m", tmp_path, 20), state_dir=tmp_path / "state") as running:
-        await running.runtime.load(numbered("m", 2), is_pinned=True)
+        await running.runtime.load(Replica("m", 2), is_pinned=True)
     async with gpu_worker(tmp_path, server("m", tmp_path, 20, more='stop_command = ["true"]'), state_dir=tmp_path / "state") as running:
         await eventually(lambda: [each.is_pinned for each in running.runtime.core.cache.resident] == [True])
 
@@ -76,9 +76,9 @@ def adapter_hub(tmp_path, monkeypatch):
 
 async def test_a_downloaded_adapter_runs_on_the_replica_that_is_there(tmp_path, adapter_hub):
     async with gpu_worker(tmp_path, adapter_hub) as running:
-        await running.runtime.load(numbered("m", 2))
+        await running.runtime.load(Replica("m", 2))
         await generate(running, "a")
-        assert resident(running) == [numbered("m", 2)]
+        assert resident(running) == [Replica("m", 2)]
 
 
 async def test_an_idle_base_model_can_leave_while_its_adapter_downloads(tmp_path, adapter_hub):
@@ -88,5 +88,5 @@ async def test_an_idle_base_model_can_leave_while_its_adapter_downloads(tmp_path
         request = asyncio.create_task(generate(running, "a"))
         while "a" not in core.tiers.fetches:  # noqa: ASYNC110 - the download must not get a turn first
             await asyncio.sleep(0)
-        assert await running.runtime.unload(numbered("m", 1))
+        assert await running.runtime.unload(Replica("m", 1))
         await request

@@ -13,9 +13,9 @@ from stand_in_gpus import StandInGpus
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, NoCapacity, UnknownModel
 from roost.cluster.memory.victims import Victims
-from roost.cluster.models.replica_names import further_replicas, numbered
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.models.single_servers import is_single_server
+from roost.cluster.replica import Replica, further_replicas
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 
@@ -30,7 +30,7 @@ async def ask(running, model="m", prompt="hello", **fields):
 
 
 async def load_both(running, model="m", **options):
-    await asyncio.gather(*[running.runtime.load(numbered(model, number), **options) for number in (1, 2)])
+    await asyncio.gather(*[running.runtime.load(Replica(model, number), **options) for number in (1, 2)])
     return [(await ask(running, model, replica=number))["pid"] for number in (1, 2)]
 
 
@@ -51,11 +51,11 @@ async def test_each_replica_has_its_own_gpu_and_the_report_adds_them_up(tmp_path
                 await asyncio.sleep(0.05)
         assert any(line.startswith("[replica 2] ") for line in running.runtime.host.logs.get("m").since(0))
         with pytest.raises(NoCapacity):
-            await running.runtime.load(numbered("m", 3))
+            await running.runtime.load(Replica("m", 3))
         with pytest.raises(UnknownModel):
-            await ask(running, numbered("m", 2))
+            await ask(running, "m#2 ")
 
-        assert await running.runtime.unload(numbered("m", 1))
+        assert await running.runtime.unload(Replica("m", 1))
         assert (await ask(running, replica=1))["pid"] == second
         assert await running.runtime.unload("m")
         assert holders(gpus) == [set(), set()]
@@ -80,7 +80,7 @@ async def test_a_server_that_two_would_collide_with_stays_single(tmp_path, gpus,
             "n": True,
         }
         with pytest.raises(NoCapacity):
-            await running.runtime.load(numbered("m", 2))
+            await running.runtime.load(Replica("m", 2))
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ async def test_the_requests_of_a_replica_that_fails_to_start_go_to_its_sibling(t
         first = (await ask(running))["pid"]
         failure.write_text("broken")
         with pytest.raises(ModelLoadFailed):
-            await running.runtime.load(numbered("m", 2))
+            await running.runtime.load(Replica("m", 2))
         assert set(running.reporter.state().failing) == {further_replicas("m")}
         assert (await ask(running, replica=2))["pid"] == first
 
@@ -132,10 +132,10 @@ async def test_a_replica_sleeps_and_wakes_on_its_own(tmp_path, gpus):
     entries = "".join(preset(name, tmp_path, "vllm", 'size = "55MB"\noptions.sleep = true') for name in "mn")
     async with gpu_worker(tmp_path, entries) as running:
         first, second = await load_both(running)
-        await running.runtime.load("n", leaving=Victims((numbered("m", 2),)))
-        assert [each.name for each in replicas(running)] == ["m"]
+        await running.runtime.load("n", leaving=Victims((Replica("m", 2),)))
+        assert [each.replica for each in replicas(running)] == [Replica("m")]
         assert (await seen_by(running, "m"))["pid"] == first
-        await running.runtime.load(numbered("m", 2))
+        await running.runtime.load(Replica("m", 2))
         assert (await ask(running, replica=2))["pid"] == second
     assert not gpus.failures()
 
@@ -173,7 +173,7 @@ async def test_pinned_replicas_return_after_a_crash_and_a_restart(tmp_path, gpus
     async with gpu_worker(tmp_path, server("m", tmp_path, 20), **settings) as running:
         await eventually(lambda: [each.is_pinned for each in replicas(running)] == [True, True])
         assert running.runtime.unpin("m")
-        assert not running.runtime.pins.names
+        assert not running.runtime.pins.replicas
         assert not any(each.is_pinned for each in replicas(running))
 
 

@@ -15,6 +15,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.toml_entries import read_model
+from roost.cluster.replica import Replica
 from roost.service.gguf import header
 from roost.worker.engines.gguf import memory
 from roost.worker.engines.llama_server.model import load_command
@@ -89,7 +90,7 @@ async def test_a_load_that_the_estimate_gets_wrong_is_planned_again_before_it_al
     with capture_logs() as events:
         async with gpu_worker(tmp_path, llama("a", tmp_path, 30)) as running:
             assert [event async for event in running.runtime.generate(GenerationRequest(model="a", prompt="hello", max_tokens=2))]
-            assert 10 * MB < gpus.used(0) <= running.runtime.core.cache.get("a").footprint.gpu_bytes
+            assert 10 * MB < gpus.used(0) <= running.runtime.core.cache.get(Replica("a")).footprint.gpu_bytes
     assert "load_replanned" in [each["event"] for each in events]
     assert not gpus.failures()
 

@@ -13,6 +13,7 @@ from stand_in_gpus import StandInGpus
 
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.replica import Replica
 from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = pytest.mark.slow
@@ -150,7 +151,7 @@ async def test_an_idle_large_server_shrinks_for_a_newcomer(tmp_path, cards, monk
     async with worker(tmp_path, many(tmp_path)) as running:
         assert fraction(await ask(running, "a", 60_000)) == 0.9
         core = running.runtime.core
-        await eventually(lambda: core.sizer.without_surplus(core.cache.get("a"), asyncio.get_running_loop().time()))
+        await eventually(lambda: core.sizer.without_surplus(core.cache.get(Replica("a")), asyncio.get_running_loop().time()))
         await ask(running, "b")
         await eventually(lambda: ready(running) == {"a", "b"})
 

@@ -13,6 +13,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.memory.pools import HOST, MemoryPool, too_large
+from roost.cluster.replica import Replica
 from roost.worker.engines.command.command_line import template_of
 from roost.worker.gpu.devices import GpuDevice, setup_on
 from roost.worker.recipes.facts import Facts, Machine
@@ -74,10 +75,10 @@ async def test_the_real_llama_cpp_loads_within_the_recipe_and_uses_most_of_it(  
     gpus = StandInGpus(tmp_path / "gpus", [size * MB for size in cards_mb], context_bytes=max(cards_mb) * MB // 10).install(monkeypatch)
     async with gpu_worker(tmp_path, f'[models.m]\nsource = "path:{model_file(kind, blocks)}"\n{keys}') as running:
         intended = []
-        running.runtime.subscribe(lambda: intended.append(running.runtime.preparation.recipes.running.get("m")))
+        running.runtime.subscribe(lambda: intended.append(running.runtime.preparation.recipes.running.get(Replica("m"))))
         events = running.runtime.generate(GenerationRequest(model="m", prompt="b" * 700, max_tokens=3))
         assert [event async for event in events if isinstance(event, NumberedToken)]
-        recipe, cards = intended[-1], running.runtime.core.cache.get("m").footprint.cards
+        recipe, cards = intended[-1], running.runtime.core.cache.get(Replica("m")).footprint.cards
         assert len(cards) == len(cards_mb)
         for card, size_bytes in zip(cards, recipe.spec.footprint.gpu_sizes, strict=True):
             assert 0.8 * size_bytes < gpus.used(card) <= size_bytes <= pool(running, card).capacity_bytes

@@ -36,7 +36,7 @@ async def test_a_model_that_cannot_load_evicts_nothing() -> None:
             await made.runtime.load("broken")
         assert made.engine.loads == {"good": 1}
         assert made.runtime.core.failures.snapshot == {"broken": ModelFailure(1, 0, "its file is cut")}  # the failed check was cached
-        assert [residency.name for residency in made.runtime.core.cache.resident] == ["good"]
+        assert [residency.model for residency in made.runtime.core.cache.resident] == ["good"]
         assert made.runtime.core.slots.unfinished == 0
 
 

@@ -15,6 +15,7 @@ from structlog.testing import capture_logs
 from vllm_stand_in import SCRIPT, StandInVllm
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
+from roost.cluster.replica import Replica
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.core import time_estimates
 from roost.worker.engines.command import startup
@@ -277,7 +278,7 @@ async def test_on_several_gpus_the_spare_is_prepared_for_the_gpu_of_the_model_th
         first = [(await server_of(running, model))["env"]["CUDA_VISIBLE_DEVICES"] for model in "ab"]
         await running.runtime.load("b", is_pinned=True)
         busy = asyncio.create_task(complete(running, "a", "after prefill"))
-        await eventually(lambda: running.runtime.core.cache.get("a").running)
+        await eventually(lambda: running.runtime.core.cache.get(Replica("a")).running)
         loading = asyncio.create_task(server_of(running, "c"))
         await eventually(lambda: [psutil.Process(pid).environ()["CUDA_VISIBLE_DEVICES"] for pid in idle_pids(vllm)] == first[:1])
         pid = await idle_spare(vllm)

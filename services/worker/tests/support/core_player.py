@@ -134,11 +134,11 @@ class CorePlayer:
             case Grant(job):
                 return f"grant {self._names[job]}"
             case StartLoad(residency):
-                self._residencies[residency.name] = residency
-                return f"load {residency.name}#{residency.key}"
+                self._residencies[residency.model] = residency
+                return f"load {residency.model}#{residency.key}"
             case Close(residency, is_eviction):
-                self._residencies[residency.name] = residency
-                return f"{'evict' if is_eviction else 'close'} {residency.name}#{residency.key}"
+                self._residencies[residency.model] = residency
+                return f"{'evict' if is_eviction else 'close'} {residency.model}#{residency.key}"
             case Ready(preload):
                 return f"ready {self._names[preload]}"
             case Reject(holder, error):

@@ -86,7 +86,7 @@ class MachineWorker:
             self.exchange()
             return
         self.taken[residency] = residency.size_bytes
-        world.loads.append((self.number, residency.name))
+        world.loads.append((self.number, residency.model))
         assert sum(sum(each.taken.values()) for each in world.workers.values()) <= world.total
         self.after(LOAD_S, lambda: self.core.lifecycle.loaded(residency, 4, world.now))
 
@@ -112,7 +112,8 @@ class MachineWorld:
         for number in range(1, workers + 1):
             self.start(number, (limits or {}).get(number, total))
 
-    def options_of(self, name):
+    def options_of(self, replica):
+        name = replica.model
         sizes = CacheSizes(LEAST_TOKENS, 4 * 32_768, lambda tokens: RunOption(tokens, Holding(self.sizes[name] - LEAST_TOKENS + tokens), 4))
         return ModelOptions(sizes, 32_768, 8192) if self.has_caches else None
 
@@ -166,4 +167,4 @@ class MachineWorld:
 
     def loaded(self):
         """Return the models in memory, as {(worker, model)}."""
-        return {(number, each.name) for number, worker in self.workers.items() for each in worker.core.cache.resident}
+        return {(number, each.model) for number, worker in self.workers.items() for each in worker.core.cache.resident}

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import HOST, Footprint, Holding, MemoryPool
+from roost.cluster.replica import Replica
 from roost.sim.load.request import SimRequest
 from roost.worker.context.demand import ContextDemand
 from roost.worker.core.cache.residency import Cause, Stage
@@ -75,12 +76,13 @@ class MemoryWorld:
         offloaded = max(0, size - self.card)
         return RunOption(tokens, Holding(size, Footprint(1, size - offloaded, offloaded)), SLOTS, offloaded)
 
-    def options_of(self, name):
+    def options_of(self, replica):
+        name = replica.model
         sizes = CacheSizes(LEAST, SLOTS * LIMIT, lambda tokens: self.option(name, tokens))
         return ModelOptions(sizes, LIMIT, LIMIT if self.full_card else self.start_tokens)
 
     def running(self, name):
-        residency = self.core.cache.get(name)
+        residency = self.core.cache.get(Replica(name))
         return residency.option if residency is not None and residency.stage is Stage.READY else None
 
     # --- what users and other programs do ---
@@ -139,7 +141,7 @@ class MemoryWorld:
         heapq.heappush(self._events, (self.now + delay_s, next(self._order), action))
 
     def _review(self):
-        self.core.resizer.review(self.now, {each.name: level for each, level in self.pressure.items() if each.stage is Stage.READY})
+        self.core.resizer.review(self.now, {each.replica: level for each, level in self.pressure.items() if each.stage is Stage.READY})
         self.core.tool_calls.review(self.now)
         self._at(1.0, self._review)
 
@@ -158,7 +160,7 @@ class MemoryWorld:
         match effect:
             case StartLoad(residency):
                 assert not self.full_card or self.core.cache.budget.pools[1].used_bytes <= self.card or residency.stage is not Stage.LOADING
-                self.loads.append((residency.name, residency.option))
+                self.loads.append((residency.model, residency.option))
                 self._at(LOAD_S, lambda: self.core.lifecycle.loaded(residency, SLOTS, self.now))
             case Close(residency):
                 assert not residency.running

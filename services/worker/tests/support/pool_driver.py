@@ -9,6 +9,7 @@ from core_player import Request
 from roost.cluster.catalogue import LiveCatalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity
 from roost.cluster.memory.pools import HOST, Footprint, Holding, MemoryPool
+from roost.cluster.replica import Replica
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.effects import Close, Grant, Ready, Reject, StartLoad
@@ -143,7 +144,7 @@ class PoolDriver:
     def fail_load(self):
         if self.loading:
             self.held.remove(residency := self.take(self.loading))
-            self.core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "injected failure"), self.now)
+            self.core.lifecycle.failed(residency, ModelLoadFailed(residency.model, "injected failure"), self.now)
 
     def pin(self):
         with suppress(NoCapacity, ModelTooLarge):
@@ -164,12 +165,12 @@ class PoolDriver:
 
     def resize(self):
         name = self.rng.choice(NAMES)
-        self.core.lifecycle.resize(name, self.remeasured(name, self.catalogue.get(name).footprint.gpus), self.now)
+        self.core.lifecycle.resize(Replica(name), self.remeasured(name, self.catalogue.get(name).footprint.gpus), self.now)
 
     def requeue(self):
         if self.loading:
             self.held.remove(residency := self.take(self.loading))
-            wanted = self.remeasured(residency.name, self.rng.choice((0, 1, 2, 4)))
+            wanted = self.remeasured(residency.model, self.rng.choice((0, 1, 2, 4)))
             self.core.lifecycle.requeue(residency, wanted, self.now, is_retry=self.rng.random() < 0.5)
 
     def fail_close(self):

@@ -11,11 +11,11 @@ from roost.cluster.config_entries import FAILED, ConfigEntry
 from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
 from roost.cluster.models.argument_warnings import argument_warnings
-from roost.cluster.models.replica_names import label_of, model_of
 from roost.cluster.models.replicas import labelled
 from roost.cluster.problems import is_overdue
 from roost.cluster.reach import REMEDY, UNREACHABLE, is_called_directly, status_of
 from roost.cluster.readiness import BLOCKED, blocked_remedy
+from roost.cluster.replica import model_of
 from roost.cluster.worker_state import CacheCounters, Liveness, WorkerState
 from roost.service.catalogue_file import truncate_names
 from roost.v1.admin_pb2 import GetConfigStatusResponse
@@ -105,13 +105,13 @@ def _check_replicas(state: WorkerState) -> Iterator[Finding]:
     for name, failure in state.failing.items():
         if name != (model := model_of(name)):
             yield warning(
-                f"{label_of(name)} has failed on {state.node_id}: {failure.why}",
+                f"{name} has failed on {state.node_id}: {failure.why}",
                 f"see `roost logs {model}`; `roost unpin {model}` ends the attempts of a pin",
             )
     for label, status in [each for each in labelled(state.models) if is_overdue(state, each[1])]:
         place = f"{label} on {state.node_id}"
         if not status.is_ready and status.size_bytes:
-            fix = f"see `roost logs {model_of(status.name)}`; the worker gives up at its --load-timeout"
+            fix = f"see `roost logs {status.name}`; the worker gives up at its --load-timeout"
             yield warning(f"the load of {place} has taken {status.overdue_s:.0f} s longer than expected", fix)
         elif status.queued:
             fix = "wait for it, or end a request that runs away with `roost cancel`"

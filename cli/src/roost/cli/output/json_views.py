@@ -5,7 +5,6 @@ from dataclasses import asdict
 from roost.cli.runner import Json
 from roost.client.results import ClusterState, Decision, Generation, ModelSnapshot, PlannedStep, Resumed, WorkerOutcome, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
-from roost.cluster.models.replica_names import number_of
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CacheCounters, CacheResult, ModelStatus, WorkerState
@@ -75,7 +74,7 @@ def worker_json(worker: WorkerSnapshot) -> dict[str, Json]:
             {
                 "name": model.name,
                 **_status_json(state, model),
-                "replicas": [{"replica": number_of(each.name), **_status_json(state, each)} for each in replicas_of(model)],
+                "replicas": [{"replica": each.number, **_status_json(state, each)} for each in replicas_of(model)],
             }
             for model in sorted(state.models.values(), key=lambda model: model.name)
         ],

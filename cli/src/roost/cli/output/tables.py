@@ -13,13 +13,13 @@ from roost.cli.output.table import UNLIMITED_WIDTH, TextTable
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, PlannedStep, WorkerSnapshot
 from roost.cluster.gpu_status import SKIPPED_FOR_LOST_GPU
 from roost.cluster.memory.pool_use import gpu_names
-from roost.cluster.models.replica_names import label_of
 from roost.cluster.models.replicas import labelled
 from roost.cluster.models.tier_use import fetched_share
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.names import printable
 from roost.cluster.problems import is_overdue
 from roost.cluster.reach import REMEDY, UNREACHABLE, describe_address, status_of
+from roost.cluster.replica import ModelOrReplica
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, WorkerState
 from roost.service.catalogue_file import truncate_names
 
@@ -103,10 +103,10 @@ def totals_line(state: ClusterState) -> str:
     )
 
 
-def stored_text(stored: Mapping[str, StoredModel]) -> str:
+def stored_text(stored: Mapping[ModelOrReplica, StoredModel]) -> str:
     """Format the first few model names in `stored`, then "and N more". A model that is downloading also shows its progress."""
     names = [
-        f"{name} ({_progress_text(model)})" if model.tier is StorageTier.FETCHING else label_of(name)
+        f"{name} ({_progress_text(model)})" if model.tier is StorageTier.FETCHING else str(name)
         for name, model in islice(stored.items(), _MAX_STORED_NAMES)
     ]
     return ", ".join(names) + (f" and {len(stored) - len(names)} more" if len(stored) > len(names) else "")

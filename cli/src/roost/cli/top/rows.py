@@ -6,10 +6,11 @@ from typing import NamedTuple
 from roost.cli.output.tables import listed_bytes, percent_text, size_text, stored_text
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
-from roost.cluster.models.replica_names import further_replicas
 from roost.cluster.models.replicas import labelled, replica_on
 from roost.cluster.models.tier_use import tier_uses
+from roost.cluster.models.tiers import StoredModel
 from roost.cluster.reach import describe_address, status_of
+from roost.cluster.replica import ModelOrReplica, further_replicas
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelStatus
 
 NO_COUNTS = CacheCounters()
@@ -152,7 +153,7 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot], *, is
     name = snapshot.model.name
     statuses = [status for worker in workers if (status := worker.state.models.get(name)) is not None]
     running, queued = sum(status.in_flight for status in statuses), sum(status.queued for status in statuses)
-    stored = {
+    stored: dict[ModelOrReplica, StoredModel] = {
         worker.state.node_id: model for worker in workers if (model := worker.state.stored.get(name)) and worker.liveness is Liveness.LIVE
     }
     queued += snapshot.queued

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
 from roost.cluster.prefix import BLOCK_BYTES, BLOCKS_PER_SIZE, MAX_HASHED_BYTES, MIN_SAVED_TOKENS, TOKEN_BYTES, PromptHashes, block_ends
+from roost.cluster.replica import ModelOrReplica, to_wire_name
 
 MAX_REPORTED: Final = 1024  # conversations of one worker; the most recently used
 MAX_GOSSIPED: Final = 256  # of those, that other sidecars learn of
@@ -36,7 +37,8 @@ class HeldConversation(NamedTuple):
     """A conversation whose KV cache a worker has. Kept conversations and recordings store these fields by position.
 
     - `id`: a hash of the prompt and session with which it started on that worker. It stays the same from turn to turn.
-    - `model`: the model or LoRA adapter. `tenant`: from `hash_tenant`. `session`: from `hash_session`.
+    - `model`: the model or LoRA adapter, with the number of a further replica.
+    - `tenant`: from `hash_tenant`. `session`: from `hash_session`.
     - `marks`: a 32-bit hash for each of `mark_ends(prompt_bytes)`.
     - `tokens`: the length of its KV cache; an estimate until the server has counted it.
     - `is_saved`: it is outside the running model's cache, in a file or in the worker's RAM.
@@ -44,7 +46,7 @@ class HeldConversation(NamedTuple):
     """
 
     id: int
-    model: str
+    model: ModelOrReplica
     tenant: int
     prompt_bytes: int
     marks: tuple[int, ...]
@@ -120,7 +122,7 @@ def describe(model: str, owner: str, prompt: PromptHashes, session: int = 0) -> 
 
 def check_conversation(held: HeldConversation) -> HeldConversation:
     """Return a description that has come from another process. Raises InvalidField."""
-    check_model_name(held.model, "conversations.model")
+    check_model_name(to_wire_name(held.model), "conversations.model")
     if not BLOCK_BYTES <= held.prompt_bytes <= MAX_HASHED_BYTES:
         raise InvalidField("conversations.prompt_bytes", f"must be {BLOCK_BYTES}-{MAX_HASHED_BYTES} (got {held.prompt_bytes})")
     if not 0 <= held.evicted_bytes <= held.prompt_bytes:
@@ -179,7 +181,7 @@ class ConversationIndex:
             if others:
                 self._by_key[key] = tuple(others)
 
-    def matches(self, model: str, tenant: int | None, prompt: PromptHashes) -> Iterator[ConversationMatch]:
+    def matches(self, model: ModelOrReplica, tenant: int | None, prompt: PromptHashes) -> Iterator[ConversationMatch]:
         """Yield each worker's best match for a prompt, longest first. A `tenant` of None matches those of all tenants."""
         ends = block_ends(prompt.length)
         workers: set[str] = set()
@@ -225,7 +227,7 @@ def _keys_of_marks(prompt_bytes: int, marks: tuple[int, ...]) -> tuple[int, ...]
     return tuple([end << 32 | mark for end, mark in zip(mark_ends(prompt_bytes), marks, strict=True)])
 
 
-def _is_visible(held: HeldConversation, model: str, tenant: int | None) -> bool:
+def _is_visible(held: HeldConversation, model: ModelOrReplica, tenant: int | None) -> bool:
     """A worker that was not told the owner keeps one cache for all."""
     return held.model == model and (tenant is None or held.tenant in (0, tenant))
 

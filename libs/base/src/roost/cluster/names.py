@@ -103,8 +103,9 @@ def _worth_comparing(name: str, known: list[str]) -> Iterator[str]:
             return
 
 
-def check_victims(names: Sequence[str], field: str) -> tuple[str, ...]:
-    """Validate a list of names of models to evict first, and return it as a tuple. Raises InvalidField."""
+def check_victims(names: Sequence[str], field: str) -> None:
+    """Validate a list of names of models to evict first. Raises InvalidField."""
     if len(names) > MAX_NAMED_VICTIMS:
         raise InvalidField(field, f"names {len(names)} models; at most {MAX_NAMED_VICTIMS} are allowed")
-    return tuple([check_model_name(name, field) for name in names])
+    for name in names:
+        check_model_name(str(name), field)

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from roost.cluster.gpu_status import GPU_LOST
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.reach import PROBING, UNREACHABLE, status_of
 from roost.cluster.worker_state import Liveness, ModelStatus, WorkerState
@@ -46,7 +45,7 @@ def is_overdue(state: WorkerState, replica: ModelStatus) -> bool:
     if replica.is_ready or not replica.overdue_s:
         return replica.overdue_s > 0
     if replica.size_bytes:
-        timing = state.timings.get(model_of(replica.name))
+        timing = state.timings.get(replica.name)
         return replica.overdue_s > (0 if timing is not None and timing.load_time_s else FIRST_LOAD_LATE_S)
     # It waits for memory, behind the loads that have theirs.
     replicas = [each for status in state.models.values() for each in replicas_of(status)]

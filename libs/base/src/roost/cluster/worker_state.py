@@ -16,6 +16,7 @@ from roost.cluster.models.tiers import MAX_STORED_MODELS, NOTHING_STORED, UNMEAS
 from roost.cluster.names import PRIORITIES, check_aliases, check_model_name, check_priority, check_worker_name
 from roost.cluster.reach import check_reach
 from roost.cluster.readiness import check_readiness
+from roost.cluster.replica import ModelOrReplica, Replica
 from roost.cluster.values import value
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 
@@ -120,6 +121,7 @@ class ModelStatus:
     is_lone: bool = False  # it has lately had one request at a time; False from an older worker
     overdue_s: float = 0.0  # the further wait for a load or a request that is overdue and holds up this model; part of `ready_in_s`
     replicas: tuple[ModelStatus, ...] = ()  # by number; empty if it has only its first. See `roost.cluster.models.replicas`
+    number: int = 1  # of the replica, in an entry of `replicas`
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")
@@ -131,6 +133,10 @@ class ModelStatus:
     @property
     def is_ready(self) -> bool:
         return self.phase is _READY
+
+    @property
+    def replica(self) -> Replica:
+        return Replica(self.name, self.number)
 
     @property
     def gives_way(self) -> bool:
@@ -312,16 +318,16 @@ class ReportDelta:
 
     since: int
     changed_models: tuple[str, ...]
-    changed_timings: tuple[str, ...]
+    changed_timings: tuple[ModelOrReplica, ...]
     models: Mapping[str, ModelStatus] = field(repr=False)
-    timings: Mapping[str, ModelTiming] = field(repr=False)
+    timings: Mapping[ModelOrReplica, ModelTiming] = field(repr=False)
     pinned_bytes: int
 
 
 MAX_RAM_ID: Final = 32
 _NO_MODELS: Mapping[str, ModelStatus] = MappingProxyType({})
-_NO_TIMINGS: Mapping[str, ModelTiming] = MappingProxyType({})
-NOTHING_FAILS: Mapping[str, ModelFailure] = MappingProxyType({})
+_NO_TIMINGS: Mapping[ModelOrReplica, ModelTiming] = MappingProxyType({})
+NOTHING_FAILS: Mapping[ModelOrReplica, ModelFailure] = MappingProxyType({})
 
 
 def _check_ram_id(ram_id: str) -> None:
@@ -346,18 +352,18 @@ class WorkerState:
     slots: int = 1
     busy_slots: int = 0
     queue_by_priority: tuple[int, ...] = ()
-    timings: Mapping[str, ModelTiming] = field(default_factory=lambda: _NO_TIMINGS)
+    timings: Mapping[ModelOrReplica, ModelTiming] = field(default_factory=lambda: _NO_TIMINGS)
     is_draining: bool = False
     gpu_source: GpuSource = GpuSource.UNKNOWN
     catalogue: tuple[CatalogueModel, ...] | None = None  # None if unchanged
     outcomes: tuple[DecisionOutcome, ...] = ()
     cache: CacheCounters | None = None
-    failing: Mapping[str, ModelFailure] = field(default_factory=lambda: NOTHING_FAILS)  # the models with recent failures
+    failing: Mapping[ModelOrReplica, ModelFailure] = field(default_factory=lambda: NOTHING_FAILS)  # the models with recent failures
     http_address: str = ""
     peer_address: str = ""
     changes: ReportDelta | None = field(default=None, repr=False, compare=False)  # optional; only saves comparisons
     pools: tuple[MemoryPool, ...] = ()  # the host pool, then one per GPU; empty without a GPU
-    stored: Mapping[str, StoredModel] = field(default_factory=lambda: NOTHING_STORED)  # the same object until it changes
+    stored: Mapping[ModelOrReplica, StoredModel] = field(default_factory=lambda: NOTHING_STORED)  # the same object until it changes
     fetch_rates: FetchRates = UNMEASURED_RATES
     preempts_background: bool = False  # an older worker runs background requests like any other
     reports_conversations: bool = False  # an older worker does not

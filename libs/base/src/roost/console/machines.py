@@ -4,7 +4,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypedDict
 
 from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
-from roost.cluster.models.replica_names import label_of
 from roost.cluster.models.replicas import labelled
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.problems import is_overdue, problems_of
@@ -131,9 +130,9 @@ def _replicas(state: WorkerState) -> Iterator[_Replica]:
         found = block(name, status.size_bytes, _state_of(state, status))
         found.update({"running": status.in_flight, "queued": status.queued, "is_pinned": status.is_pinned})
         yield _Replica(found, status.footprint)
-    for name, stored in state.stored.items():
+    for subject, stored in state.stored.items():
         if stored.tier is StorageTier.ASLEEP:
-            yield _Replica(block(label_of(name), stored.size_bytes, "asleep"), stored.footprint)
+            yield _Replica(block(str(subject), stored.size_bytes, "asleep"), stored.footprint)
 
 
 def _state_of(state: WorkerState, status: ModelStatus) -> str:

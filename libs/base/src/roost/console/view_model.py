@@ -12,9 +12,9 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple, cast
 
-from roost.cluster.models.replica_names import label_of, model_of
 from roost.cluster.models.tier_use import TIER_LABELS, fetched_share
 from roost.cluster.models.tiers import StorageTier, StoredModel
+from roost.cluster.replica import model_of
 from roost.cluster.worker_state import Liveness
 from roost.console.machines import machines_of, status_label
 from roost.console.snapshots import ConsoleSnapshot, ConsoleWorker
@@ -162,7 +162,7 @@ def _tiers(workers: Sequence[ConsoleWorker]) -> Json:
     for state, liveness, _ in workers:
         if state.stored and liveness is not Liveness.DEAD:
             for name, model in state.stored.items():
-                grouped.setdefault(model.tier, []).append((label_of(name), model))
+                grouped.setdefault(model.tier, []).append((str(name), model))
     named = MAX_TIER_MODELS if len(workers) == 1 else 0
     return [_tier(label, grouped[tier], named) for tier, label in TIER_LABELS.items() if tier in grouped]
 

@@ -3,6 +3,7 @@
 import enum
 from typing import NamedTuple
 
+from roost.cluster.replica import Replica
 from roost.cluster.values import value
 
 
@@ -45,7 +46,7 @@ class Decision:
     - `view_age_s`: age of the worker report that the decision used.
     - `waited_for_load`: the request was queued in the scheduler until its model was loaded.
     - `moves`: migrations that must free memory first.
-    - `spare_copies`: models that the worker should evict first, because they have replicas elsewhere or cost least.
+    - `spare_copies`: replicas that the worker should evict first, because they have replicas elsewhere or cost least.
     - `model`: if the request named a group, the model that was chosen. `has_fallback`: the group has another to try.
     - `cache_peer`: a worker to copy the conversation's KV cache from, or empty.
     - `worker_peer_address`: the worker's address inside its private network, or empty.
@@ -64,7 +65,7 @@ class Decision:
     policy: str
     waited_for_load: bool = False
     moves: tuple[Move, ...] = ()
-    spare_copies: tuple[str, ...] = ()
+    spare_copies: tuple[Replica, ...] = ()
     model: str = ""
     has_fallback: bool = False
     cache_peer: str = ""

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
+from roost.cluster.replica import ModelOrReplica
 from roost.placement.decision import Decision
 from roost.placement.queueing.model_queue import Ticket
 
@@ -23,7 +24,7 @@ class LoadEffect(NamedTuple):
     """
 
     node_id: str
-    model: str
+    model: ModelOrReplica
     why: str = ""
     victims: Victims = NO_PREFERRED_VICTIMS
 
@@ -32,7 +33,7 @@ class MigrateEffect(NamedTuple):
     """Order a worker to migrate a model's running streams and then evict the model. `why` is shown to operators."""
 
     node_id: str
-    model: str
+    model: ModelOrReplica
     why: str = ""
 
 
@@ -40,7 +41,7 @@ class RerouteEffect(NamedTuple):
     """A command for a worker to give up `requests` queued requests for a model, to be routed elsewhere. `why` is shown to operators."""
 
     node_id: str
-    model: str
+    model: ModelOrReplica
     why: str
     requests: int
 

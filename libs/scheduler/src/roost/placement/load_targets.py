@@ -5,12 +5,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from roost.cluster.errors import InvalidField, ModelLoadFailed, ModelTooLarge, NoWorkers, WorkerUnreachable
-from roost.cluster.models.replica_names import model_of, number_of, numbered
-from roost.cluster.models.replicas import by_replica, replicas_of
+from roost.cluster.models.replicas import all_replicas, replicas_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.names import check_model_name, check_worker_name
 from roost.cluster.reach import REMEDY
-from roost.cluster.tracking.stored_models import has_adapter_loaded, names_in, tier_on, with_sleepers_evicted
+from roost.cluster.replica import Replica
+from roost.cluster.tracking.stored_models import has_adapter_loaded, replicas_in, tier_on, with_sleepers_evicted
 from roost.cluster.tracking.worker_memory import (
     empty_memory,
     has_gpu_for,
@@ -53,7 +53,7 @@ class LoadTargets:
 
     unchanged: tuple[str, ...]
     to_load: tuple[str, ...]
-    replicas: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    replicas: Mapping[str, tuple[Replica, ...]] = field(default_factory=dict)
 
 
 def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[str], int], can_reach: Callable[[str], bool]) -> LoadTargets:
@@ -124,8 +124,8 @@ def _most_replicas(view: ClusterView, entry: WorkerEntry, model: str) -> int:
     if known is None or not known.can_replicate or not state.pools:
         return 1
     free = empty_memory(state)
-    for name, status in by_replica(state.models).items():
-        if status.is_pinned and model_of(name) != model:
+    for status in all_replicas(state.models):
+        if status.is_pinned and status.name != model:
             free.give(holding_of(status), -1)
     count, taken = 0, tuple[int, ...]()
     while cards := free.gpus_for(holding_of(known).avoiding(taken)):
@@ -136,13 +136,13 @@ def _most_replicas(view: ClusterView, entry: WorkerEntry, model: str) -> int:
     return max(1, count, 0 if held is None else len(held.replicas))
 
 
-def _replicas_to_load(entry: WorkerEntry, request: LoadRequest, count: int) -> tuple[str, ...]:
-    """Return the names for the load commands that give a worker `count` replicas."""
+def _replicas_to_load(entry: WorkerEntry, request: LoadRequest, count: int) -> tuple[Replica, ...]:
+    """Return the replicas to load so that a worker has `count`."""
     status = entry.state.models.get(request.model)
     present = () if status is None else replicas_of(status)
-    done = [number_of(each.name) for each in present if each.is_ready and (each.is_pinned or not request.is_pinned)]
-    numbers = dict.fromkeys([*done, *[number_of(each.name) for each in present], *range(1, count + 1)])
-    return tuple([numbered(request.model, number) for number in list(numbers)[len(done) : count]])
+    done = [each.number for each in present if each.is_ready and (each.is_pinned or not request.is_pinned)]
+    numbers = dict.fromkeys([*done, *[each.number for each in present], *range(1, count + 1)])
+    return tuple([Replica(request.model, number) for number in list(numbers)[len(done) : count]])
 
 
 def _within_shared_ram(view: ClusterView, model: str, ready: list[WorkerEntry], able: list[WorkerEntry]) -> list[WorkerEntry]:
@@ -176,7 +176,7 @@ def _is_satisfied(entry: WorkerEntry, request: LoadRequest, base: str) -> bool:
 
 def _load_preference(view: ClusterView, entry: WorkerEntry, model: str, reserved: int) -> tuple[bool, int, float, int, str]:
     """Rank a worker for a model load: prefer a load in progress, then faster access to the weights, less traffic, more free memory."""
-    state = with_sleepers_evicted(entry.state, names_in(entry.state, StorageTier.ASLEEP))
+    state = with_sleepers_evicted(entry.state, replicas_in(entry.state, StorageTier.ASLEEP))
     tier = tier_on(state, model, view.model_on(entry, model), is_on_peer=False)  # a peer copy is open to all workers or to none
     requests = state.queue_depth + state.busy_slots + reserved
     free_bytes = state.memory_capacity_bytes - state.memory_used_bytes - unusable_memory(entry)

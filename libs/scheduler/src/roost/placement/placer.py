@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
+from roost.cluster.replica import Replica
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome
 from roost.placement.cost.card_evictions import first_victims
@@ -43,7 +44,7 @@ OverrideHook = Callable[[PlacementRequest, Choice | Deferral, float], Choice | N
 _SERVE = Action.SERVE  # cached: enum member lookup is slow
 _COLD_START = Action.COLD_START
 _MIGRATE = Action.MIGRATE
-NO_REPLICAS: tuple[str, ...] = ()
+NO_REPLICAS: tuple[Replica, ...] = ()
 NEW = QueueState(is_new=True)
 CONFIRMED_RATIO = 2.0  # a wait in a server is believed up to this many times the longest that was lately observed there
 OVERRIDE_AFTER_S = 0.1  # a longer wait for memory or a load makes plans look for an alternative, such as a migration
@@ -346,7 +347,7 @@ class Placer:
         """Record that a worker was ordered to load a model, so that decisions account for the load before it is reported."""
         candidate = self._fleet.at(node_id, model)
         if candidate is not None and not candidate.has_or_loads(model):
-            self._reservations.make_for_load(candidate.node_id, candidate.name_of(model), now)
+            self._reservations.make_for_load(candidate.node_id, candidate.replica_of(model), now)
             candidate.reserve()
             self._policy.on_load_command(candidate, model)
 
@@ -442,7 +443,7 @@ class Placer:
             work = None
             if (request.prefix or request.input_bytes) and cost is not None:
                 work = ReservedWork(round(1000 * cost.first_token_s), self._costs.prospects.prompt_tokens(request))
-            reservation = Reservation(chosen.node_id, chosen.name_of(request.model), request.priority, now, work)
+            reservation = Reservation(chosen.node_id, request.model, request.priority, now, work, chosen.number)
             self._reservations.make(decision_id, reservation, chosen.host.reserved)
             chosen.reserve()
             if not self.is_view_shared:

@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable, Collection
 
 from roost.cluster.memory.victims import Victims
-from roost.cluster.models.replica_names import model_of
 from roost.placement.config import SchedulerConfig
 from roost.placement.cost.card_evictions import first_victims
 from roost.placement.decision import Decision
@@ -52,7 +51,7 @@ class Planner:
         """Return whether this scheduler manages the model's background loads and migrations. Among several schedulers, a hash picks one."""
         if not self._config.is_view_shared:
             return True
-        return owner_of(model_of(model), [each.node_id for each in self._placer.fleet.candidates()]) == self._config.local_worker
+        return owner_of(model, [each.node_id for each in self._placer.fleet.candidates()]) == self._config.local_worker
 
     # --- actions triggered by a request ---
 

@@ -5,7 +5,6 @@ from typing import Final
 
 from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, ModelNotOffered, ModelTooLarge, NoCapacity, NoWorkers
 from roost.cluster.gpu_status import GPU_LOST, lost_gpu_error
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.reach import REMEDY
 from roost.cluster.tracking.worker_memory import holding_of, too_large_for
 from roost.cluster.view import ClusterView, WorkerEntry
@@ -111,7 +110,7 @@ def _name_pins(view: ClusterView, fleet: Fleet, entries: Iterable[WorkerEntry], 
     """Name the pinned models on the workers that could otherwise hold the model, and on those that share their RAM."""
     able = [fleet.get(entry.state.node_id) for entry in entries if None in size_errors(view, [entry], model)]
     holders = {each.node_id: each.state for worker in able if worker is not None for each in fleet.sharing_ram_with(worker)}
-    pins = sorted({(model_of(name), worker) for worker, state in holders.items() for name, each in state.models.items() if each.is_pinned})
+    pins = sorted({(name, worker) for worker, state in holders.items() for name, each in state.models.items() if each.is_pinned})
     named = [name if len(view.entries) == 1 else f"{name} on {node_id}" for name, node_id in pins[:MAX_NAMED_PINS]]
     if len(pins) > MAX_NAMED_PINS:
         named.append(f"{len(pins) - MAX_NAMED_PINS} more")

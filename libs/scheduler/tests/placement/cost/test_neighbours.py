@@ -4,6 +4,7 @@ import pytest
 from placement_cases import Case, worker
 
 from roost.cluster.memory.pools import Footprint, MemoryPool
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import ModelPhase, ModelStatus
 from roost.placement.cost.neighbours import running_beside, shares_cores
 
@@ -23,12 +24,12 @@ def fleet_of(*workers):
 def test_another_models_requests_count_on_the_same_gpu_or_cpu(own, other, expected):
     models = {"llama-7b": status("llama-7b", card=own), "phi-2": status("phi-2", 3, other)}
     fleet = fleet_of(worker("w", models=models, slots=8, busy_slots=3, pools=POOLS))
-    assert running_beside(fleet, fleet.get("w"), "llama-7b", None) == expected
+    assert running_beside(fleet, fleet.get("w"), Replica("llama-7b"), None) == expected
 
 
 @pytest.mark.parametrize(("machine", "expected"), [("one", 3), ("another", 0)])
 def test_the_workers_of_one_machine_share_its_cpu(machine, expected):
     busy = worker("busy", models={"phi-2": status("phi-2", 3)}, slots=8, busy_slots=3, shared_ram_id=machine)
     fleet = fleet_of(worker("w", models={"llama-7b": status("llama-7b")}, slots=8, shared_ram_id="one"), busy)
-    assert running_beside(fleet, fleet.get("w"), "llama-7b", None) == expected
+    assert running_beside(fleet, fleet.get("w"), Replica("llama-7b"), None) == expected
     assert shares_cores(fleet, fleet.get("w"), "phi-2") == bool(expected)

@@ -73,7 +73,7 @@ def costs_on(case, node_id="w"):
 def evicted_for(case, model):
     eviction, candidate = costs_on(case)
     victims = eviction.victims_for(candidate, model, eviction.victims(candidate))
-    return None if victims is None else {each.model for each in victims}
+    return None if victims is None else {each.replica.model for each in victims}
 
 
 def test_two_half_empty_gpus_do_not_fit_one_large_model():
@@ -86,7 +86,7 @@ def test_two_half_empty_gpus_do_not_fit_one_large_model():
 def test_only_models_on_the_chosen_gpu_are_evicted_and_priced():
     case = cluster(worker("w", on("a", 0), on("b", 0), on("large-2", 1), on("cpu")), popular=("b", "b", "large-2"))
     eviction, candidate = costs_on(case)
-    assert [each.model for each in eviction.victims(candidate)] == ["a", "cpu", "large-2", "b"]
+    assert [each.replica.model for each in eviction.victims(candidate)] == ["a", "cpu", "large-2", "b"]
     assert evicted_for(case, "large") == {"large-2"}
     case.placer.demand.record_report(running(**{"large-2": 2}), eviction.now)
     assert eviction.forecast_for(candidate, "large").eviction_s == eviction.eviction_cost_s(candidate, "large-2") > 0

@@ -30,7 +30,7 @@ def planned_loads(rates: Mapping[str, float], other: WorkerState, waited_s: floa
     placer.advance(1.0)
     placer.demand.add_queued(queued_model)
     loads = ReplicaController(placer.plan_context, ["housing"]).on_wait(PlacementRequest("r", "a"), Deferral(0.1, Cost(waited_s)), 0, 1.0)
-    return [f"{load.node_id}: {load.model} for {' '.join(load.in_place_of)}" for load in loads]
+    return [f"{load.node_id}: {load.model} for {' '.join(map(str, load.in_place_of))}" for load in loads]
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from placement_cases import GB, MODELS, timings, worker
 
 from roost.cluster.memory.victims import Victims
 from roost.cluster.models.known_models import KnownModels
+from roost.cluster.replica import Replica
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.placement.config import SchedulerConfig
@@ -55,7 +56,9 @@ def test_its_eviction_victims_are_idle_and_not_required_replicas() -> None:
     busy = replace(busy, models={"phi-2": status})
     assert effects_at(decider(busy, least=1), 1.0) == []
     spare = spacious_worker("w2", "phi-2", memory_capacity_bytes=13 * GB)
-    assert effects_at(decider(busy, spare, least=1), 1.0) == [LoadEffect("w2", "llama-7b", victims=Victims(in_place_of=("phi-2",)))]
+    assert effects_at(decider(busy, spare, least=1), 1.0) == [
+        LoadEffect("w2", "llama-7b", victims=Victims(in_place_of=(Replica("phi-2"),)))
+    ]
 
 
 def test_the_least_busy_excess_replica_is_unloaded() -> None:

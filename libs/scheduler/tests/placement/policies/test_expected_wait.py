@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from placement_cases import GB, Case, idle_workers, timings, worker
 
+from roost.cluster.replica import Replica
 from roost.cluster.work import ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
 from roost.placement.cost.demand import swap_delay_s
@@ -188,7 +189,7 @@ def test_evicting_one_of_three_lightly_used_replicas_has_a_cost_if_they_have_few
     there = fleet.get("a")
     assert there is not None
     assert (costs.eviction.eviction_cost_s(there, "phi-2") > 0) == is_missed
-    assert costs.eviction.surplus_replicas(there, "llama-7b") == (() if is_missed else ("phi-2",))
+    assert costs.eviction.surplus_replicas(there, "llama-7b") == (() if is_missed else (Replica("phi-2"),))
 
 
 @st.composite
@@ -342,7 +343,7 @@ def test_idle_workers_share_the_first_loads() -> None:
 @pytest.mark.parametrize(("elsewhere", "spare"), [(("phi-2",), ("phi-2",)), ((), ())])
 def test_a_load_into_full_memory_is_given_the_list_of_spare_replicas(elsewhere: tuple[str, ...], spare: tuple[str, ...]) -> None:
     crowded = worker("a", "gpt-neo", "phi-2", memory_capacity_bytes=20 * GB, memory_used_bytes=10 * GB)
-    assert Case("expected-wait", [crowded, worker("b", *elsewhere)]).decide(excluded=["b"]).spare_copies == spare
+    assert Case("expected-wait", [crowded, worker("b", *elsewhere)]).decide(excluded=["b"]).spare_copies == tuple(map(Replica, spare))
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.cluster.worker_state import CacheResult, DecisionOutcome
+from roost.cluster.replica import Replica
+from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus
 from roost.placement.decision import Action
 from roost.placement.state.reservations import LOAD_COMMAND_TIMEOUT_S, Reservation, Reservations
 from roost.placement.statistics import PlacementStatistics
@@ -27,12 +28,12 @@ def test_a_tally_is_always_the_sum_of_the_open_reservations(steps: list[tuple[st
             reservations.make(f"d{step}", open_ones[f"d{step}"])
         elif what == "load":
             open_ones.setdefault(f"load of m{number % 2} on {node}", Reservation(node, f"m{number % 2}", 0, now))
-            reservations.make_for_load(node, f"m{number % 2}", now)
+            reservations.make_for_load(node, Replica(f"m{number % 2}"), now)
         elif what == "begun":
             open_ones.pop(f"load of m0 on {node}", None)
             if (late := open_ones.get(f"load of m1 on {node}")) is not None and late.made_at + LOAD_COMMAND_TIMEOUT_S <= now:
                 del open_ones[f"load of m1 on {node}"]
-            reservations.drop_loads(node, {"m0"}, now)
+            reservations.drop_loads(node, {"m0": ModelStatus("m0", ModelPhase.LOADING)}, now)
         elif what == "drop":
             dropped = open_ones.pop(f"d{number}", None)
             assert reservations.drop(f"d{number}") == (dropped.node_id if dropped else None)

@@ -11,8 +11,8 @@ from typing import Final
 import grpc
 
 from roost.cluster.errors import NoCapacity, RoostError, WorkerUnreachable
-from roost.cluster.models.replica_names import replica_name, split_replica
-from roost.cluster.models.replicas import by_replica
+from roost.cluster.models.replicas import find_replica
+from roost.cluster.replica import ModelOrReplica
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import ModelStatus
 from roost.gossip.gossip_events import GossipEvents
@@ -134,10 +134,10 @@ def _is_visible(view: ClusterView, worker_id: str, action: Action) -> bool:
     return isinstance(action, Cancel | RerouteRequests | ReadModelAhead) or _status_of(entry, action.model) is None
 
 
-def _status_of(entry: WorkerEntry, name: str) -> ModelStatus | None:
+def _status_of(entry: WorkerEntry, subject: ModelOrReplica) -> ModelStatus | None:
     """Return the status of the model or the replica that a command names."""
-    model, number = split_replica(name)
-    return by_replica(entry.state.models).get(replica_name(model, number)) if number else entry.state.models.get(name)
+    models = entry.state.models
+    return models.get(subject) if isinstance(subject, str) else find_replica(models, subject)
 
 
 def _to_roost_error(worker_id: str, address: str, action: Action, error: grpc.aio.AioRpcError) -> RoostError:

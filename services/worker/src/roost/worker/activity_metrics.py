@@ -12,9 +12,9 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Counter
 
 from roost.cluster.memory.pools import HOST
-from roost.cluster.models.replica_names import model_of, number_of
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.problems import is_overdue
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import WorkerState
 from roost.service.telemetry.collectors import SnapshotGauge
 from roost.service.telemetry.labels import BoundedLabels
@@ -52,15 +52,15 @@ class ActivityMetrics:
         self._loading_s = Counter("roost_loading_seconds", "Time in which at least one model was loading.", registry=registry)
         self._loading_since: float | None = None
 
-    def update(self, core: WorkerCore, state: WorkerState, servers: Mapping[str, ServerLoad], now: float) -> None:
+    def update(self, core: WorkerCore, state: WorkerState, servers: Mapping[Replica, ServerLoad], now: float) -> None:
         """Set the gauges. `servers` has what is known of each model's server."""
-        stages = [(each.name, _STATES[each.stage]) for each in core.cache.resident if each.stage in _STATES]
+        stages = [(each.model, _STATES[each.stage]) for each in core.cache.resident if each.stage in _STATES]
         holds = [(name, each.tasks.announced + each.tasks.inferred) for name, each in state.models.items() if each.tasks is not None]
         self._states.set(self._by_model(stages))
         self._replicas.set(self._by_model((name, len(core.cache.serving(name))) for name in state.models))
         self._replica_states.set(dict(self._placements(core, state)))
         self._holds.set(self._by_model(holds))
-        self._fill.set(self._by_model((name, load.cache_fill) for name, load in servers.items()))
+        self._fill.set(self._by_model((replica.model, load.cache_fill) for replica, load in servers.items()))
         self._info.set({(state.node_id, _hardware_of(state)): 1})
         self._queued.set(_waiting(core, servers))
         if self._loading_since is not None:
@@ -73,20 +73,20 @@ class ActivityMetrics:
             if each.stage not in _STATES:
                 continue
             statuses = replicas_of(state.models[each.model]) if each.stage is Stage.LOADING and each.model in state.models else ()
-            is_late = any(status.name == each.name and is_overdue(state, status) for status in statuses)
+            is_late = any(status.replica == each.replica and is_overdue(state, status) for status in statuses)
             for pool in [gpus[card].name for card in each.cards if card < len(gpus)] or [HOST]:
-                yield (pool, self._models.label_for(each.model), str(number_of(each.name))), _OVERDUE if is_late else _STATES[each.stage]
+                yield (pool, self._models.label_for(each.model), str(each.replica.number)), _OVERDUE if is_late else _STATES[each.stage]
 
     def _by_model(self, values: Iterable[tuple[str, float]]) -> dict[tuple[str, ...], float]:
         """Key values by their label. Of the models and replicas that share one, the highest counts."""
-        return {(self._models.label_for(model_of(name)),): value for name, value in sorted(values, key=lambda each: each[1])}
+        return {(self._models.label_for(name),): value for name, value in sorted(values, key=lambda each: each[1])}
 
 
-def _waiting(core: WorkerCore, servers: Mapping[str, ServerLoad]) -> Iterator[QueuedRequest]:
+def _waiting(core: WorkerCore, servers: Mapping[Replica, ServerLoad]) -> Iterator[QueuedRequest]:
     jobs = core.jobs()
     places = [(job, _place_of(core, job)) for job in jobs if job.granted_at is None]
-    for model, load in servers.items():
-        places += [(job, WaitPlace.ENGINE) for job in _newest_running(jobs, model, load.waiting)]
+    for replica, load in servers.items():
+        places += [(job, WaitPlace.ENGINE) for job in _newest_running(jobs, replica, load.waiting)]
     for job, place in places:
         if not job.is_background:
             yield QueuedRequest(job.model, "" if job.tenant is None else job.tenant.name, place)
@@ -99,11 +99,11 @@ def _place_of(core: WorkerCore, job: Job) -> WaitPlace:
     return WaitPlace.KV_CACHE if job in waits.waiting or job in waits.agents else WaitPlace.SLOT
 
 
-def _newest_running(jobs: Sequence[Job], model: str, count: int) -> list[Job]:
+def _newest_running(jobs: Sequence[Job], replica: Replica, count: int) -> list[Job]:
     """Return the jobs that a server's queue probably holds. It states only their number, which may include other programs' requests."""
     if not count:
         return []
-    running = [job for job in jobs if job.replica == model and job.granted_at is not None]
+    running = [job for job in jobs if job.replica == replica and job.granted_at is not None]
     return sorted(running, key=lambda job: job.granted_at or 0.0)[-count:]
 
 

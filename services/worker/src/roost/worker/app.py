@@ -16,8 +16,8 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.gpu_status import GPU_LOST, GPU_OFF, GpuStatus
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.cluster.models.builtin_models import marked_builtin_catalogue
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.readiness import READY, READY_SERVICE
+from roost.cluster.replica import model_of
 from roost.cluster.sizes import format_size
 from roost.service.auth.tenants import Tenants
 from roost.service.catalogue_file import CatalogueFile
@@ -397,7 +397,7 @@ async def _update_gauges(reporter: Reporter, runtime: Runtime, store: Conversati
         state = reporter.state()
         metrics.update_gauges(state)
         loads = {each.replica: ServerLoad(fill) for each in store.servers if (fill := each.cache_fill()) is not None}
-        metrics.activity.update(runtime.core, state, loads | runtime.host.server_loads.by_model, time.monotonic())
+        metrics.activity.update(runtime.core, state, loads | runtime.host.server_loads.by_replica, time.monotonic())
         await asyncio.sleep(gap_s)
         gap_s = min(MAX_GAUGE_GAP_S, 1.2 * gap_s) if changed.is_set() else MIN_GAP_S
         await wait_at_most(1.0, changed.wait())  # GPU utilisation changes without an event

@@ -10,6 +10,7 @@ from roost.cluster.memory.pool_use import pool_uses
 from roost.cluster.models.tier_use import TIER_LABELS, tier_uses
 from roost.cluster.models.tiers import UNMEASURED_RATES, StorageTier
 from roost.cluster.names import PRIORITIES
+from roost.cluster.replica import model_of
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, WorkerState
 from roost.service.telemetry.labels import MAX_LABELS, BoundedLabels, cache_children
 from roost.worker.activity_metrics import ActivityMetrics
@@ -50,14 +51,14 @@ class TierMetrics:
         received, sizes = Tally[str](), Tally[str]()
         for name, model in state.stored.items():
             if model.tier is StorageTier.FETCHING:
-                received[self._labels.label_for(name)] += model.done_bytes
-                sizes[self._labels.label_for(name)] += model.size_bytes
+                received[self._labels.label_for(model_of(name))] += model.done_bytes
+                sizes[self._labels.label_for(model_of(name))] += model.size_bytes
         self._replace(self._received, received)
         self._replace(self._size, sizes)
         speeds = zip(("hub", "peer"), state.fetch_rates, UNMEASURED_RATES, strict=True)
         self._replace(self._speed, {source: speed for source, speed, assumed in speeds if speed != assumed})
         # In ascending order, so that the slowest of the models that share the label `other` is exported.
-        woken = sorted((timing.wake_time_s, name) for name, timing in state.timings.items() if timing.wake_time_s)
+        woken = sorted((timing.wake_time_s, model_of(name)) for name, timing in state.timings.items() if timing.wake_time_s)
         self._replace(self._wake, {self._labels.label_for(name): wake_s for wake_s, name in woken})
 
     def _replace(self, gauge: Gauge, values: Mapping[str, float]) -> None:

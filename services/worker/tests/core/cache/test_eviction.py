@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.eviction import EVICTIONS
 from roost.worker.core.cache.model_cache import ModelCache
@@ -18,7 +19,7 @@ def hits(eviction: str, arrivals: Arrivals) -> int:
     """Count cache hits for equal-sized models, of which CAPACITY fit in memory. Loads are instant."""
     cache, found = ModelCache(CAPACITY, victims=EVICTIONS[eviction](lambda _: 1.0, CAPACITY)), 0
     for now, model in arrivals:
-        acquired = cache.acquire(model, 1, now)
+        acquired = cache.acquire(Replica(model), 1, now)
         for effect in acquired.effects:
             if isinstance(effect, Close):
                 cache.closed(effect.residency, now)

@@ -3,13 +3,14 @@
 import pytest
 
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import CacheEffect, Close, Lease, RejectLeases, Residency, Stage, StartLoad
 
 
 def acquire(cache: ModelCache, name: str, size: int = 40) -> tuple[Lease, CacheResult, tuple[CacheEffect, ...]]:
-    acquired = cache.acquire(name, size, 0.0)
+    acquired = cache.acquire(Replica(name), size, 0.0)
     return acquired.lease, acquired.result, acquired.effects
 
 
@@ -29,7 +30,7 @@ def idle(cache: ModelCache, name: str, size: int = 40) -> Residency:
 
 
 def evicted(effects: tuple[CacheEffect, ...]) -> list[str]:
-    return [effect.residency.name for effect in effects if isinstance(effect, Close) and effect.is_eviction]
+    return [effect.residency.model for effect in effects if isinstance(effect, Close) and effect.is_eviction]
 
 
 def test_a_hundred_requests_for_an_absent_model_cause_one_load() -> None:
@@ -61,10 +62,10 @@ def test_memory_reserved_for_another_load_is_not_free() -> None:
     cache = ModelCache(100)
     ready(cache, "a")
     idle(cache, "b")
-    assert cache.fits("c", 60, ("b",))
+    assert cache.fits(Replica("c"), 60, (Replica("b"),))
     acquire(cache, "d")  # and b closes for it
-    assert not cache.fits("c", 60, ("b",))
-    assert cache.fits("c", 20, ())
+    assert not cache.fits(Replica("c"), 60, (Replica("b"),))
+    assert cache.fits(Replica("c"), 20, ())
 
 
 def test_memory_is_counted_until_the_evicted_model_has_closed() -> None:
@@ -85,7 +86,7 @@ def test_a_pinned_model_stays_and_the_next_one_is_evicted() -> None:
 
 def test_a_model_larger_than_the_budget_is_rejected_with_both_sizes() -> None:
     with pytest.raises(ModelTooLarge) as rejected:
-        ModelCache(100).acquire("big", 101, 0.0)
+        ModelCache(100).acquire(Replica("big"), 101, 0.0)
     assert (rejected.value.size_bytes, rejected.value.budget_bytes) == (101, 100)
 
 
@@ -93,7 +94,7 @@ def test_a_load_blocked_only_by_pins_is_rejected_as_no_capacity() -> None:
     cache = ModelCache(100)
     cache.pin(ready(cache, "a", 60), 1.0)
     with pytest.raises(NoCapacity, match=r"60 .* 100 .*pinned"):
-        cache.acquire("b", 60, 1.0)
+        cache.acquire(Replica("b"), 60, 1.0)
 
 
 def test_a_waiting_load_is_rejected_when_a_pin_makes_it_impossible() -> None:
@@ -146,7 +147,7 @@ def test_new_requests_for_a_draining_model_queue_behind_as_if_it_were_absent() -
     assert (result, effects) == (CacheResult.COLD_START, ())
     assert acquire(cache, "a", 80)[1] is CacheResult.JOIN
     assert late.residency is not held.residency
-    assert [residency.name for residency in cache.waiting] == ["b", "a"]
+    assert [residency.model for residency in cache.waiting] == ["b", "a"]
 
 
 def test_a_model_stops_draining_when_its_memory_is_no_longer_needed() -> None:
@@ -209,7 +210,7 @@ def test_unloading_a_model_in_use_reports_its_request_count() -> None:
     ready(cache, "a")
     acquire(cache, "a")
     with pytest.raises(ModelInUse) as rejected:
-        cache.unload("a", 1.0)
+        cache.unload(Replica("a"), 1.0)
     assert rejected.value.requests == 2
 
 
@@ -218,12 +219,12 @@ def test_unload_removes_even_a_pinned_model_and_does_not_count_as_an_eviction() 
     lease = ready(cache, "a")
     cache.pin(lease, 1.0)
     cache.release(lease, 1.0)
-    assert cache.unload("a", 2.0).effects == (Close(lease.residency, is_eviction=False),)
+    assert cache.unload(Replica("a"), 2.0).effects == (Close(lease.residency, is_eviction=False),)
     assert cache.pinned_bytes == 0
 
 
 def test_unloading_an_absent_model_does_nothing() -> None:
-    unloaded = ModelCache(100).unload("a", 1.0)
+    unloaded = ModelCache(100).unload(Replica("a"), 1.0)
     assert (unloaded.residency, unloaded.effects) == (None, ())
 
 
@@ -255,17 +256,17 @@ def test_the_queue_for_memory_is_bounded() -> None:
     ready(cache, "a", 100)
     acquire(cache, "b", 100)
     with pytest.raises(NoCapacity, match="1 models already wait"):
-        cache.acquire("c", 100, 1.0)
+        cache.acquire(Replica("c"), 100, 1.0)
 
 
 def test_a_load_waits_for_the_requests_of_the_model_that_has_its_port() -> None:
-    cache = ModelCache(1000, port_of=lambda name: 9000 * (name in "ab"))
+    cache = ModelCache(1000, port_of=lambda replica: 9000 * (replica.model in "ab"))
     idle(cache, "other")
     first, _, _ = acquire(cache, "a")
-    assert not cache.fits("b", 40, ())
+    assert not cache.fits(Replica("b"), 40, ())
     second, _, effects = acquire(cache, "b")
     assert effects == cache.loaded(first.residency, 1, 1.0) == ()
-    assert cache.find("a") is CacheResult.COLD_START
+    assert cache.find(Replica("a")) is CacheResult.COLD_START
     assert evicted(cache.release(first, 2.0)) == ["a"]
     assert cache.closed(first.residency, 3.0) == (StartLoad(second.residency),)
 

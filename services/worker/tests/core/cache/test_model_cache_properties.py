@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, NoCapacity
+from roost.cluster.replica import Replica
 from roost.worker.core.cache.eviction import EVICTIONS
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import CacheEffect, Close, Lease, RejectLeases, Residency, Stage, StartLoad
@@ -49,7 +50,7 @@ class CacheWorld(RuleBasedStateMachine):
     @rule(name=names)
     def arrive(self, name: str) -> None:
         try:
-            acquired = self.cache.acquire(name, SIZES[name], 0.0)
+            acquired = self.cache.acquire(Replica(name), SIZES[name], 0.0)
         except NoCapacity:
             assert self.cache.pinned_bytes > 0
             return
@@ -78,7 +79,7 @@ class CacheWorld(RuleBasedStateMachine):
         if ending == "good":
             self.act(self.cache.loaded(residency, 2, 0.0))
         else:
-            self.act(self.cache.load_failed(residency, ModelLoadFailed(residency.name, "drawn"), 0.0))
+            self.act(self.cache.load_failed(residency, ModelLoadFailed(residency.model, "drawn"), 0.0))
 
     @precondition(lambda self: self.closing)
     @rule(data=st.data())
@@ -90,9 +91,9 @@ class CacheWorld(RuleBasedStateMachine):
     @rule(name=names)
     def unload(self, name: str) -> None:
         try:
-            self.act(self.cache.unload(name, 0.0).effects)
+            self.act(self.cache.unload(Replica(name), 0.0).effects)
         except ModelInUse:
-            assert any(lease.residency.name == name for lease in self.leases)
+            assert any(lease.residency.model == name for lease in self.leases)
 
     @precondition(lambda self: any(lease.residency.stage is Stage.READY for lease in self.leases))
     @rule(data=st.data())
@@ -113,9 +114,9 @@ class CacheWorld(RuleBasedStateMachine):
     @invariant()
     def loads_are_single(self) -> None:
         coming = Counter(
-            residency.name for residency in (*self.cache.resident, *self.cache.waiting) if residency.stage is not Stage.CLOSING
+            residency.model for residency in (*self.cache.resident, *self.cache.waiting) if residency.stage is not Stage.CLOSING
         )
-        ready = Counter(residency.name for residency in self.cache.resident if residency.stage is Stage.READY)
+        ready = Counter(residency.model for residency in self.cache.resident if residency.stage is Stage.READY)
         assert all(count - ready[name] <= 1 for name, count in coming.items())
 
     @invariant()

@@ -7,6 +7,7 @@ from machine_world import LOAD_S, MachineWorld
 
 from roost.cluster.memory.pools import Holding
 from roost.cluster.memory.victims import Victims
+from roost.cluster.replica import Replica
 from roost.worker.core.cache.model_cache import PROTECT_S
 from roost.worker.core.cache.ram_division import SILENT_AFTER_S
 
@@ -90,7 +91,7 @@ def test_a_small_load_takes_the_ram_that_an_earlier_one_will_not_need(world):
 def test_the_model_that_a_scheduler_has_chosen_goes_before_another_workers_older_one(world):
     for number, model in ((3, "y"), (2, "x"), (1, "x")):
         world.ask(number, model)
-    world.workers[1].core.commands.preload("z", world.now, leaving=Victims(("x",), evicts_no_other=True))
+    world.workers[1].core.commands.preload("z", world.now, leaving=Victims((Replica("x"),), evicts_no_other=True))
     world.wait(2 * LOAD_S)
     assert world.loaded() == {(1, "z"), (2, "x"), (3, "y")}
 
@@ -167,7 +168,7 @@ def test_a_model_that_outgrows_the_machine_evicts_another_workers_idle_one(world
     world.ask(2, "y")
     world.send(1, "a", run_s=100)
     world.wait(2 * LOAD_S)
-    world.workers[1].core.lifecycle.resize("a", Holding(50), world.now)
+    world.workers[1].core.lifecycle.resize(Replica("a"), Holding(50), world.now)
     world.wait(2)
     assert world.loaded() == {(1, "a")}
 

@@ -26,7 +26,7 @@ class TierDriver(PoolDriver):
     def other_effect(self, effect):
         match effect:
             case StartFetch(residency):
-                assert residency.name not in [each.name for each in (*self.fetching, *self.held)]
+                assert residency.model not in [each.model for each in (*self.fetching, *self.held)]
                 self.fetching.append(residency)
             case StopFetch(residency):
                 self.fetching.remove(residency)
@@ -69,7 +69,7 @@ class TierDriver(PoolDriver):
     def fail_fetch(self):
         if self.fetching:
             residency = self.take(self.fetching)
-            self.core.fetches.fetch_failed(residency, ModelLoadFailed(residency.name, "the hub is down"), self.now)
+            self.core.fetches.fetch_failed(residency, ModelLoadFailed(residency.model, "the hub is down"), self.now)
 
 
 @pytest.mark.parametrize("seed", seeds(30, rest=pytest.mark.theory))
@@ -83,9 +83,9 @@ def test_budgets_and_reports_hold_while_models_sleep_and_are_fetched(seed, tenan
         assert host <= HOST_BYTES
         assert max(cards) <= GPU_BYTES
         stored = driver.reports.state(driver.now, 0.0).stored
-        asleep = {each.name for each in driver.held if each.stage is Stage.ASLEEP}
+        asleep = {each.model for each in driver.held if each.stage is Stage.ASLEEP}
         assert {name for name, each in stored.items() if each.tier is StorageTier.ASLEEP} == asleep
-        assert {name for name, each in stored.items() if each.tier is StorageTier.FETCHING} == {each.name for each in driver.fetching}
+        assert {name for name, each in stored.items() if each.tier is StorageTier.FETCHING} == {each.model for each in driver.fetching}
         assert len(asleep) <= MAX_SLEEPERS
     driver.step(driver.unpin)
     driver.settle()

@@ -1,24 +1,25 @@
 """Cost-aware choice of eviction victims."""
 
+from roost.cluster.replica import Replica
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Close
 from roost.worker.core.cache.victims import CostAware
 
 
 def loaded(cache: ModelCache, name: str, now: float, size: int = 40) -> None:
-    lease = cache.acquire(name, size, now).lease
+    lease = cache.acquire(Replica(name), size, now).lease
     cache.loaded(lease.residency, 1, now)
     cache.release(lease, now)
 
 
 def request_model(cache: ModelCache, name: str, times: int, now: float) -> None:
     for _ in range(times):
-        cache.release(cache.acquire(name, 40, now).lease, now)
+        cache.release(cache.acquire(Replica(name), 40, now).lease, now)
 
 
 def evicted(cache: ModelCache, name: str, now: float, size: int = 40) -> list[str]:
-    effects = cache.acquire(name, size, now).effects
-    return [effect.residency.name for effect in effects if isinstance(effect, Close)]
+    effects = cache.acquire(Replica(name), size, now).effects
+    return [effect.residency.model for effect in effects if isinstance(effect, Close)]
 
 
 def test_a_popular_model_stays_although_it_was_used_less_recently() -> None:

@@ -4,6 +4,7 @@ import memory_world
 import pytest
 from memory_world import CALL_TOKENS, LIMIT, MemoryWorld
 
+from roost.cluster.replica import Replica
 from roost.worker.context.demand import ContextDemand
 from roost.worker.core.cache.shared_ram import RamPlace
 from roost.worker.core.memory.options import CacheNeed
@@ -182,7 +183,7 @@ def further_agent(world, age_s=0, **fields):
 def test_an_agent_waits_for_others_calls_only_while_a_restart_would_pay(monkeypatch, *, ram, step_s, age_s, held_s, fields, wait_s):
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", step_s)
     world = warm_world(ram)
-    world.core.sizer.demand["m"].record_wait(0, held_s)
+    world.core.sizer.demand[Replica("m")].record_wait(0, held_s)
     agent = further_agent(world, age_s, **fields)
     world.wait(1000)
     assert agent.started_at - agent.job.accepted_at == pytest.approx(wait_s, abs=1)
@@ -262,7 +263,7 @@ def test_a_model_that_a_chat_has_loaded_restarts_for_agents_if_that_pays(monkeyp
     world.ask("m", 100)
     world.send("m", PROMPT, has_tools=True, lasts_s=6)
     second = world.send("m", PROMPT, has_tools=True, lasts_s=6, **fields)
-    world.core.sizer.demand["m"].record_wait(0, held_s)
+    world.core.sizer.demand[Replica("m")].record_wait(0, held_s)
     assert world.core.tool_calls.request(second.job, CacheNeed(likely=2 * TURN, ample=4 * TURN), lost_s, world.now) is restarts
 
 

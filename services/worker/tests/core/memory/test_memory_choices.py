@@ -40,7 +40,7 @@ def test_spare_cache_goes_before_a_model_and_the_model_keeps_its_place_in_the_ev
     world.ask("b", 10_000)
     world.wait(2 * LOAD_S)
     assert (loaded(world), world.core.evictions, world.running("a").tokens) == ({"a", "b"}, 0, LEAST)
-    assert min(world.core.cache.resident, key=lambda each: each.last_use).name == "a"
+    assert min(world.core.cache.resident, key=lambda each: each.last_use).model == "a"
 
 
 def test_two_conversations_that_fit_together_do_not_take_each_others_cache_in_turns():

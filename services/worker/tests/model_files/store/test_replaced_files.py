@@ -13,6 +13,7 @@ from tiny_encoders import write_tiny_projector
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.replica import Replica
 from roost.worker.core.cache.residency import Stage
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
@@ -57,11 +58,11 @@ async def test_a_pinned_model_and_its_quantized_copy_answer_with_the_new_weights
         put(old, new.read_bytes())
         after = [await text(running, name) for name in ("m", "m-q")]
         assert before != after == [await text(running, name) for name in ("new", "new-q")]
-        fingerprints, residency = running.runtime.host.fingerprints(), running.runtime.core.cache.get("m")
+        fingerprints, residency = running.runtime.host.fingerprints(), running.runtime.core.cache.get(Replica("m"))
         assert fingerprints["m"] == fingerprints["new"]
         assert residency.is_pinned
         await text(running, "m")
-        assert running.runtime.core.cache.get("m") is residency
+        assert running.runtime.core.cache.get(Replica("m")) is residency
 
 
 @EITHER_WAY
@@ -110,7 +111,7 @@ async def test_a_running_request_ends_when_its_mapped_file_is_overwritten(tmp_pa
         async with aclosing(running.runtime.generate(request)) as events:
             while not isinstance(await anext(events), NumberedToken):
                 pass
-            residency = running.runtime.core.cache.get("m")
+            residency = running.runtime.core.cache.get(Replica("m"))
             with path.open("r+b") as file:
                 file.write(write_tiny_gguf(tmp_path / "new.gguf", seed=2).read_bytes())
             await eventually(lambda: residency.stage is not Stage.READY)

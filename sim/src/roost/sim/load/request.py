@@ -7,6 +7,7 @@ from roost.cluster.conversations import HeldConversation, describe
 from roost.cluster.errors import RoostError
 from roost.cluster.limits import OVERDUE_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
 from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, TextBytes
+from roost.cluster.replica import Replica
 from roost.flow.flow import Flow
 from roost.placement.decision import Decision
 from roost.placement.queueing.fairness import Tenant
@@ -29,7 +30,7 @@ class RequestHost(Protocol):
     def record_prefill(self, model: str, token_s: float, kv_token_bytes: int) -> None:
         """Record the model's prefill time and KV cache size per token, for the worker's reports."""
 
-    def record_cache_capacity(self, model: str, tokens: int) -> None:
+    def record_cache_capacity(self, replica: Replica, tokens: int) -> None:
         """Record the size that a loaded model's server states for its KV cache."""
 
     def first_token(self, req: SimRequest) -> None:
@@ -103,7 +104,7 @@ class SimRequest:
         return "" if self.decision is None else self.decision.decision_id
 
     @property
-    def spare_copies(self) -> tuple[str, ...]:
+    def spare_copies(self) -> tuple[Replica, ...]:
         """The models that the scheduler told this request's worker to evict first, because they have enough replicas elsewhere."""
         return () if self.decision is None else self.decision.spare_copies
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from roost.cluster.replica import model_of
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.flow.config import REACH_TIMEOUT_S
@@ -190,7 +191,7 @@ class SimGossipPlane:
     def _send_command(self, command: CommandEffect) -> None:
         """Send a command to a worker through its sidecar."""
         if isinstance(command, LoadEffect):
-            self.granted.share_load(command.node_id, command.model)
+            self.granted.share_load(command.node_id, model_of(command.model))
         self._event_queue.at(self._event_queue.now + 2 * self._delay_s, self._deliver_command, command)
 
     def _deliver_command(self, command: CommandEffect) -> None:

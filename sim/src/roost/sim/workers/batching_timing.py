@@ -8,6 +8,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.replica import Replica
 from roost.sim.batching.batch import Batch, BatchedRequest, Card
 from roost.sim.batching.prefills import PrefillLog
 from roost.sim.batching.prefix_cache import Allocation
@@ -36,7 +37,7 @@ class BatchingTiming(LoadTimes, TimingModel):
         self._event_queue = event_queue
         self._speeds = speeds
         self._servers = servers
-        self._loaded: dict[int, dict[str, _Loaded]] = {}  # by worker and model
+        self._loaded: dict[int, dict[Replica, _Loaded]] = {}  # by worker and model
         self._cards: dict[int, defaultdict[int, Card]] = {}  # by worker and GPU
         self._attempts: dict[SimRequest, tuple[Batch, BatchedRequest]] = {}
 
@@ -83,14 +84,14 @@ class BatchingTiming(LoadTimes, TimingModel):
 
     def _batch_of(self, worker: RequestHost, residency: Residency) -> Batch:
         models = self._loaded[worker.number]
-        name = residency.name
+        replica = residency.replica
         load = residency.key, residency.ready_at
-        if name not in models or models[name].load != load:
+        if replica not in models or models[replica].load != load:
             server = self._server_of(worker, residency)
             cards = [self._cards[worker.number][card] for card in residency.cards]
-            models[name] = _Loaded(load, Batch(server, self._event_queue, partial(self._finish, worker), worker.first_token, cards))
-            worker.record_cache_capacity(name, server.cache_tokens)
-        return models[name].batch
+            models[replica] = _Loaded(load, Batch(server, self._event_queue, partial(self._finish, worker), worker.first_token, cards))
+            worker.record_cache_capacity(replica, server.cache_tokens)
+        return models[replica].batch
 
     def _end_attempt(self, req: SimRequest) -> BatchedRequest | None:
         if req not in self._attempts:

@@ -45,7 +45,7 @@ class ServerPolls:
         core, now = self._core, self._event_queue.now
         for each in core.cache.resident:
             if each.running and each.has_paged_cache:
-                core.growth.record_load(each.name, *self._load_of(each), POLL_S, now)
+                core.growth.record_load(each.replica, *self._load_of(each), POLL_S, now)
         core.growth.review(now)
         self._on_polled()
         if any(each.is_in_use for each in core.cache.resident):

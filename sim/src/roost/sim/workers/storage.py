@@ -10,7 +10,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, StorageTier
-from roost.cluster.tracking.stored_models import names_in, with_sleepers_evicted
+from roost.cluster.tracking.stored_models import replicas_in, with_sleepers_evicted
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.sim.event_queue import EventQueue
 from roost.worker.core.cache.residency import Residency, Stage
@@ -107,13 +107,13 @@ class SimDisk:
 
         The download fails if that would not free enough space.
         """
-        now, size_bytes = self._event_queue.now, self._catalogue.get(residency.name).size_bytes
+        now, size_bytes = self._event_queue.now, self._catalogue.get(residency.model).size_bytes
         in_use = {each.model for each in (*core.cache.resident, *core.cache.waiting)}
         fetching_bytes = sum([self._catalogue.get(name).size_bytes for name in core.tiers.fetches])
         short_bytes = sum(self.files.values()) + fetching_bytes - (self._storage.disk_bytes or 0)
         unused = [name for name in self.files if name not in in_use]
         if short_bytes > sum([self.files[name] for name in unused]):
-            core.fetches.fetch_failed(residency, ModelLoadFailed(residency.name, "the disk budget is full of files in use"), now)
+            core.fetches.fetch_failed(residency, ModelLoadFailed(residency.model, "the disk budget is full of files in use"), now)
             return
         for name in unused:
             if short_bytes > 0:
@@ -123,7 +123,7 @@ class SimDisk:
 
     def _transfer(self, fetch: SimFetch) -> None:
         """Simulate downloading the next chunk of a model: from a running worker that has the model, or else from the model hub."""
-        is_copy = any(disk.core is not None and fetch.residency.name in disk.files for disk in self._cluster)
+        is_copy = any(disk.core is not None and fetch.residency.model in disk.files for disk in self._cluster)
         rate = self._storage.peer_bytes_per_s if is_copy else self._storage.hub_bytes_per_s
         step_bytes = min(fetch.size_bytes - fetch.done_bytes, max(1, round(rate * PROGRESS_S)))
         fetch.done_bytes += step_bytes
@@ -135,7 +135,7 @@ class SimDisk:
         if core is not self.core or residency.stage is not Stage.FETCHING:
             return  # the worker crashed, or the fetch was cancelled
         if fetch.done_bytes < fetch.size_bytes:
-            core.fetches.fetch_progress(residency.name, fetch.done_bytes, fetch.size_bytes, now)
+            core.fetches.fetch_progress(residency.model, fetch.done_bytes, fetch.size_bytes, now)
             self._transfer(fetch)
         else:
             is_copy = fetch.peer_bytes == fetch.size_bytes
@@ -143,7 +143,7 @@ class SimDisk:
             self.downloads += not is_copy
             if is_copy or not fetch.peer_bytes:
                 core.tiers.learn(fetch.size_bytes, now - fetch.started_at, is_from_peer=is_copy)
-            self.files[residency.name] = fetch.size_bytes
+            self.files[residency.model] = fetch.size_bytes
             core.fetches.fetched(residency, fetch.size_bytes, now)
         self.on_change()
 
@@ -159,7 +159,7 @@ def report_without_tiers(state: WorkerState) -> WorkerState:
     A model download then appears as an ordinary load, and the memory of a model in sleep mode appears free.
     """
     return replace(
-        with_sleepers_evicted(state, names_in(state, StorageTier.ASLEEP)),
+        with_sleepers_evicted(state, replicas_in(state, StorageTier.ASLEEP)),
         stored=NOTHING_STORED,
         fetch_rates=UNMEASURED_RATES,
         timings={name: replace(timing, wake_time_s=0.0, unload_time_s=0.0) for name, timing in state.timings.items()},

@@ -13,7 +13,7 @@ from functools import partial
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, Preempted, RoostError
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import ModelOrReplica, Replica, model_of
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, ModelFailure, WorkerState
 from roost.placement.decision import Action
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, RerouteEffect
@@ -177,14 +177,14 @@ class SimWorker:
         catalogue = self.core.catalogue_models()
         return catalogue_without_tiers(catalogue) if self._config.storage.is_hidden else catalogue
 
-    def _options_of(self, name: str) -> ModelOptions | None:
-        return self._config.options.get(model_of(name))
+    def _options_of(self, replica: Replica) -> ModelOptions | None:
+        return self._config.options.get(replica.model)
 
     def _unmeasured_load_s(self, spec: ModelSpec) -> float:
         return self._config.load_factor * self._timing.expected_load_s(spec)
 
     @property
-    def failing(self) -> Mapping[str, ModelFailure]:
+    def failing(self) -> Mapping[ModelOrReplica, ModelFailure]:
         """The models that recently failed to load or run on this worker, as its reports list them."""
         return self._reports.failing
 
@@ -249,9 +249,9 @@ class SimWorker:
 
     def _ask_peers(self, model: str) -> None:
         """Learn the size of a sized model's other replicas before its load, as a real worker does from its scheduler."""
-        if model in self._config.options and not self.core.cache.replica_names(model):
+        if model in self._config.options and not self.core.cache.replicas_of(model):
             peers = [each.core for each in self.peers if each.is_up]
-            sizes = [core.conversations.capacity_tokens(name) for core in peers for name in core.cache.replica_names(model)]
+            sizes = [core.conversations.capacity_tokens(name) for core in peers for name in core.cache.replicas_of(model)]
             self.core.growth.record_peers(model, max(sizes, default=0))
 
     def leave(self, req: SimRequest, *, is_ok: bool) -> None:
@@ -290,9 +290,9 @@ class SimWorker:
         self.core.times.record_prefill(model, token_s)
         self.core.times.record_saving(model, kv_token_bytes)
 
-    def record_cache_capacity(self, model: str, tokens: int) -> None:
+    def record_cache_capacity(self, replica: Replica, tokens: int) -> None:
         """Record the size that a loaded model's server states for its KV cache."""
-        self.core.conversations.set_capacity(model, tokens)
+        self.core.conversations.set_capacity(replica, tokens)
 
     def fail(self, req: SimRequest, error: RoostError) -> None:
         """End a running request with its server's error, once the current event is over."""
@@ -320,7 +320,7 @@ class SimWorker:
         elif isinstance(command, MigrateEffect):  # the simulator has no page cache to read ahead into
             self.migrate(command.model)
 
-    def preload(self, model: str, leaving: Victims = NO_PREFERRED_VICTIMS) -> None:
+    def preload(self, model: ModelOrReplica, leaving: Victims = NO_PREFERRED_VICTIMS) -> None:
         """Load a model ahead of any request, as a scheduler ordered. Do nothing if the worker cannot load it."""
         if not self.is_up:
             return
@@ -332,16 +332,16 @@ class SimWorker:
             return
         self._perform_effects()
 
-    def reroute(self, model: str, requests: int) -> None:
+    def reroute(self, model: ModelOrReplica, requests: int) -> None:
         """Take up to `requests` requests for the model out of this worker's queue, so that they are retried on other workers."""
         if self.is_up:
             self.core.reroute(model, requests, self._event_queue.now)
             self._perform_effects()
 
-    def migrate(self, model: str) -> None:
+    def migrate(self, model: ModelOrReplica) -> None:
         """Migrate all of the model's requests to other workers, then unload it."""
         _, replicas = self.core.commands.replicas_named(model)
-        leaving = [req for job, req in self.active_requests.items() if job.lease.residency.name in replicas]
+        leaving = [req for job, req in self.active_requests.items() if job.lease.residency.replica in replicas]
         for req in leaving:
             if req.job is not None and req.job.granted_at is not None:
                 self._timing.interrupted(req)
@@ -485,7 +485,7 @@ class SimWorker:
         """Mark these models as already loaded at startup, without affecting measured load times or cache counters."""
         cache, now = self.core.cache, self._event_queue.now
         for spec in map(self._catalogue.get, names):
-            acquired = cache.acquire(spec.name, spec.memory_bytes, now, footprint=spec.footprint)
+            acquired = cache.acquire(Replica(spec.name), spec.memory_bytes, now, footprint=spec.footprint)
             for effect in acquired.effects:
                 if isinstance(effect, StartLoad):
                     effect.residency.asleep = self._config.storage.asleep(spec)

@@ -1,23 +1,22 @@
 """Convert between the statuses of a worker's replicas and the one status that its report has for each model."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from roost.cluster.memory.pools import Footprint
-from roost.cluster.models.replica_names import model_of, number_of
+from roost.cluster.replica import Replica
 from roost.cluster.work import MAX_NUMBER, ModelWork
 from roost.cluster.worker_state import AgentTasks, ModelStatus
 
 
-def merged(replicas: Iterable[ModelStatus]) -> ModelStatus:
+def merged(replicas: Sequence[ModelStatus]) -> ModelStatus:
     """Return the status of a model with these replicas, of which there is at least one. It is ready if any of them is."""
-    every = tuple(sorted(replicas, key=lambda each: number_of(each.name)))
-    model = model_of(every[0].name)
-    if len(every) == 1 and every[0].name == model:
-        return every[0]
+    if len(replicas) == 1 and replicas[0].number == 1:
+        return replicas[0]
+    every = tuple(sorted(replicas, key=lambda each: each.number))
     serving = [each for each in every if each.is_ready] or every
     return ModelStatus(
-        name=model,
+        name=every[0].name,
         phase=serving[0].phase,
         size_bytes=sum([each.size_bytes for each in every]),
         in_flight=sum([each.in_flight for each in every]),
@@ -44,7 +43,7 @@ def replicas_of(status: ModelStatus) -> tuple[ModelStatus, ...]:
 def labelled(models: Mapping[str, ModelStatus]) -> list[tuple[str, ModelStatus]]:
     """Return a worker's replicas by model and number, each with the name to show. That has a number if the model has further ones."""
     ordered = sorted(models.values(), key=lambda each: each.name)
-    return [(f"{each.name} #{number_of(one.name)}" if each.replicas else each.name, one) for each in ordered for one in replicas_of(each)]
+    return [(f"{each.name} #{one.number}" if each.replicas else each.name, one) for each in ordered for one in replicas_of(each)]
 
 
 def replica_on(status: ModelStatus, card: int) -> tuple[str, ModelStatus]:
@@ -53,21 +52,29 @@ def replica_on(status: ModelStatus, card: int) -> tuple[str, ModelStatus]:
     return on_card[0] if on_card else (status.name, status)
 
 
-def by_replica(models: Mapping[str, ModelStatus]) -> Mapping[str, ModelStatus]:
-    """Return the statuses of a worker's replicas by replica name. That is `models` itself if each has only its first."""
+def all_replicas(models: Mapping[str, ModelStatus]) -> Collection[ModelStatus]:
+    """Return the status of each replica of a worker's models."""
     for status in models.values():
         if status.replicas:
-            return {replica.name: replica for each in models.values() for replica in replicas_of(each)}
-    return models
+            return [replica for each in models.values() for replica in replicas_of(each)]
+    return models.values()
 
 
-def by_model(replicas: Mapping[str, ModelStatus]) -> Mapping[str, ModelStatus]:
-    """Reverse `by_replica`."""
-    if not any(name.endswith(" ") for name in replicas):
-        return replicas
+def find_replica(models: Mapping[str, ModelStatus], replica: Replica) -> ModelStatus | None:
+    """Return the status of one replica of a worker's models, or None if the worker lacks it."""
+    status = models.get(replica.model)
+    if status is not None:
+        for each in replicas_of(status):
+            if each.number == replica.number:
+                return each
+    return None
+
+
+def by_model(replicas: Iterable[ModelStatus]) -> dict[str, ModelStatus]:
+    """Reverse `all_replicas`."""
     siblings: dict[str, list[ModelStatus]] = {}
-    for name, status in replicas.items():
-        siblings.setdefault(model_of(name), []).append(status)
+    for status in replicas:
+        siblings.setdefault(status.name, []).append(status)
     return {model: merged(each) for model, each in siblings.items()}
 
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from roost.cluster.models.tiers import StorageTier, StoredModel
+from roost.cluster.replica import ModelOrReplica
 
 # In display order. In a worker's stored models, only adapters are READY.
 TIER_LABELS: Final = {
@@ -18,7 +19,7 @@ class TierUse(NamedTuple):
     """The models, sorted by name, that a worker holds in one storage tier, such as on disk or in sleep mode."""
 
     tier: StorageTier
-    models: Mapping[str, StoredModel]
+    models: Mapping[ModelOrReplica, StoredModel]
 
     @property
     def label(self) -> str:
@@ -31,9 +32,9 @@ class TierUse(NamedTuple):
         return sum(model.size_bytes for model in self.models.values())
 
 
-def tier_uses(stored: Mapping[str, StoredModel]) -> tuple[TierUse, ...]:
+def tier_uses(stored: Mapping[ModelOrReplica, StoredModel]) -> tuple[TierUse, ...]:
     """Group a worker's models by where their weights are (such as on disk or in sleep mode), in display order. Omits empty groups."""
-    grouped: dict[StorageTier, dict[str, StoredModel]] = {}
+    grouped: dict[StorageTier, dict[ModelOrReplica, StoredModel]] = {}
     for name in sorted(stored):
         grouped.setdefault(stored[name].tier, {})[name] = stored[name]
     return tuple(TierUse(tier, grouped[tier]) for tier in TIER_LABELS if tier in grouped)

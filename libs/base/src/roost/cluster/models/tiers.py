@@ -6,6 +6,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from roost.cluster.memory.pools import Footprint
+from roost.cluster.replica import ModelOrReplica
 
 MAX_STORED_MODELS: Final = 10_000  # per report; as many as a catalogue has
 # Assumed until a worker has measured its own.
@@ -48,5 +49,5 @@ class FetchRates(NamedTuple):
     peer_bytes_per_s: float = PEER_BYTES_PER_S
 
 
-NOTHING_STORED: Final[Mapping[str, StoredModel]] = MappingProxyType({})
+NOTHING_STORED: Final[Mapping[ModelOrReplica, StoredModel]] = MappingProxyType({})
 UNMEASURED_RATES: Final = FetchRates()

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.memory.pools import FreeMemory, Holding
-from roost.cluster.models.replicas import by_replica
+from roost.cluster.models.replicas import find_replica
 from roost.cluster.models.tiers import (
     HUB_BYTES_PER_S,
     NOTHING_STORED,
@@ -16,6 +16,7 @@ from roost.cluster.models.tiers import (
     StorageTier,
     StoredModel,
 )
+from roost.cluster.replica import ModelOrReplica, Replica, as_replica
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
 
@@ -26,21 +27,21 @@ class WorkersByModel:
     """Maps each model to the workers that hold it in one storage tier, such as disk. Lists are unordered, so that a change takes O(1)."""
 
     def __init__(self) -> None:
-        self._workers: dict[str, list[str]] = {}
-        self._positions: dict[tuple[str, str], int] = {}
+        self._workers: dict[ModelOrReplica, list[str]] = {}
+        self._positions: dict[tuple[ModelOrReplica, str], int] = {}
 
     def of(self, model: str) -> Sequence[str]:
         return self._workers.get(model, ())
 
     def models(self) -> Sequence[str]:
-        return tuple(self._workers)
+        return [model for model in self._workers if isinstance(model, str)]
 
-    def add(self, model: str, node_id: str) -> None:
+    def add(self, model: ModelOrReplica, node_id: str) -> None:
         workers = self._workers.setdefault(model, [])
         self._positions[model, node_id] = len(workers)
         workers.append(node_id)
 
-    def remove(self, model: str, node_id: str) -> None:
+    def remove(self, model: ModelOrReplica, node_id: str) -> None:
         workers, position = self._workers[model], self._positions.pop((model, node_id))
         last = workers.pop()
         if last != node_id:
@@ -113,18 +114,18 @@ def _measured_mean(rates: list[float], default: float) -> float:
     return math.fsum([rate / len(measured) for rate in measured]) if measured else default
 
 
-def _stored_if_live(entry: WorkerEntry | None) -> Mapping[str, StoredModel]:
+def _stored_if_live(entry: WorkerEntry | None) -> Mapping[ModelOrReplica, StoredModel]:
     return entry.state.stored if entry is not None and entry.liveness is _LIVE else NOTHING_STORED
 
 
-def _is_in(stored: Mapping[str, StoredModel], model: str, tier: StorageTier) -> bool:
+def _is_in(stored: Mapping[ModelOrReplica, StoredModel], model: ModelOrReplica, tier: StorageTier) -> bool:
     found = stored.get(model)
     return found is not None and found.tier is tier
 
 
-def names_in(state: WorkerState, tier: StorageTier) -> tuple[str, ...]:
-    """Return the names of the models that a worker reports in the given storage tier, such as on disk or in sleep mode."""
-    return tuple([name for name, stored in state.stored.items() if stored.tier is tier])
+def replicas_in(state: WorkerState, tier: StorageTier) -> tuple[Replica, ...]:
+    """Return the replicas that a worker reports in a storage tier, such as in sleep mode. A download counts as the model's first."""
+    return tuple([as_replica(name) for name, stored in state.stored.items() if stored.tier is tier])
 
 
 def has_adapter_loaded(state: WorkerState, adapter: str) -> bool:
@@ -147,12 +148,11 @@ def tier_on(state: WorkerState, model: str, known: CatalogueModel | None, *, is_
     return StorageTier.PEER if is_on_peer else StorageTier.HUB
 
 
-def with_sleepers_evicted(state: WorkerState, sleepers: Sequence[str]) -> WorkerState:
+def with_sleepers_evicted(state: WorkerState, sleepers: Sequence[Replica]) -> WorkerState:
     """Return a copy of a worker's report that counts the memory of models in sleep mode as free, since any load may evict them."""
     freed = FreeMemory(0, 0, [0] * max(0, len(state.pools) - 1))
-    replicas = by_replica(state.models)
-    for name in sleepers:
-        stored, status = state.stored[name], replicas.get(name)
+    for replica in sleepers:
+        stored, status = state.stored[replica.key], find_replica(state.models, replica)
         footprint = stored.footprint
         is_waking = status is not None and status.size_bytes > 0
         if not is_waking and (footprint is None or all(0 <= card < len(freed.cards) for card in footprint.cards)):

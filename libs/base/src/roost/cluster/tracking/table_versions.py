@@ -6,21 +6,22 @@ base dict, and each stores only its changes.
 
 from collections.abc import Collection, ItemsView, Iterator, Mapping, ValuesView
 from types import MappingProxyType
+from typing import cast
 
 SMALL = 128  # entries; up to this size, copying is cheaper than an overlay and faster to read
 
 
-class TableVersion[T](Mapping[str, T]):
+class TableVersion[K, T](Mapping[K, T]):
     """An immutable, thread-safe dict that is cheap to update: it shares a base dict and stores only its changes (None marks a removal)."""
 
     __slots__ = ("_overlay", "_size", "_table")
 
-    def __init__(self, table: dict[str, T], overlay: dict[str, T | None], size: int) -> None:
+    def __init__(self, table: dict[K, T], overlay: dict[K, T | None], size: int) -> None:
         self._table = table
         self._overlay = overlay
         self._size = size
 
-    def next(self, updates: Mapping[str, T], removed: Collection[str]) -> TableVersion[T] | None:
+    def next(self, updates: Mapping[K, T], removed: Collection[K]) -> TableVersion[K, T] | None:
         """Return a new table with `updates` applied and `removed` keys dropped.
 
         Return None if too many changes have piled up or a removed key comes back. The caller must then make a full copy.
@@ -38,7 +39,7 @@ class TableVersion[T](Mapping[str, T]):
             overlay[name] = updates[name]
         return TableVersion(table, overlay, size) if len(overlay) * len(overlay) <= size else None
 
-    def copy(self) -> dict[str, T]:
+    def copy(self) -> dict[K, T]:
         """Return the contents as a new dict."""
         table = self._table.copy()
         for name, entry in self._overlay.items():
@@ -49,33 +50,33 @@ class TableVersion[T](Mapping[str, T]):
         return table
 
     # faster than `Mapping.get`, which catches KeyError
-    def get(self, name: str, default: T | None = None) -> T | None:  # type: ignore[override]
+    def get(self, name: K, default: T | None = None) -> T | None:  # type: ignore[override]
         entry = self._overlay[name] if name in self._overlay else self._table.get(name)
         return default if entry is None else entry
 
-    def __getitem__(self, name: str) -> T:
+    def __getitem__(self, name: K) -> T:
         entry = self._overlay[name] if name in self._overlay else self._table[name]
         if entry is None:
             raise KeyError(name)
         return entry
 
     def __contains__(self, name: object) -> bool:
-        return self._overlay[name] is not None if name in self._overlay else name in self._table
+        return self.get(cast("K", name)) is not None
 
-    def __iter__(self) -> Iterator[str]:
+    def __iter__(self) -> Iterator[K]:
         return iter(self.copy() if self._overlay else self._table)
 
     def __len__(self) -> int:
         return self._size
 
-    def items(self) -> ItemsView[str, T]:
+    def items(self) -> ItemsView[K, T]:
         return self.copy().items()
 
     def values(self) -> ValuesView[T]:
         return self.copy().values()
 
 
-def edited[T](before: Mapping[str, T], updates: Mapping[str, T], removed: Collection[str] = ()) -> Mapping[str, T]:
+def edited[K, T](before: Mapping[K, T], updates: Mapping[K, T], removed: Collection[K] = ()) -> Mapping[K, T]:
     """Return a copy of the table `before`, with the `removed` keys dropped and `updates` applied. No updated value may be None."""
     if isinstance(before, dict):
         table = before.copy()

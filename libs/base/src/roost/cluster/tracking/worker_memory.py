@@ -5,7 +5,7 @@ from typing import Final
 from roost.cluster.errors import ModelTooLarge
 from roost.cluster.gpu_status import GPU_READY
 from roost.cluster.memory.pools import FreeMemory, Holding, too_large
-from roost.cluster.models.replicas import by_replica
+from roost.cluster.models.replicas import all_replicas
 from roost.cluster.sizes import MAX_SIZE_BYTES
 from roost.cluster.tracking.worker_entry import WorkerEntry, fits, unpinned_memory
 from roost.cluster.worker_state import CatalogueModel, ModelStatus, WorkerState
@@ -40,7 +40,7 @@ def pinned_ram_bytes(state: WorkerState) -> int:
     """Return the host RAM that a worker's pinned models use."""
     if not state.pinned_bytes:
         return 0
-    return sum([holding_of(status).host_bytes for status in by_replica(state.models).values() if status.is_pinned])
+    return sum([holding_of(status).host_bytes for status in all_replicas(state.models) if status.is_pinned])
 
 
 def unpinned_pools(state: WorkerState) -> tuple[int, ...]:
@@ -50,7 +50,7 @@ def unpinned_pools(state: WorkerState) -> tuple[int, ...]:
     if not state.pools:
         return ()
     free = empty_memory(state)
-    for status in by_replica(state.models).values():
+    for status in all_replicas(state.models):
         if status.is_pinned:
             free.give(holding_of(status), -1)
     return tuple([max(0, free_bytes) for free_bytes in (free.host, *free.cards)])

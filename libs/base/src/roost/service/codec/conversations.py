@@ -1,6 +1,7 @@
 """Convert the conversations in a worker's report to and from protobuf."""
 
 from roost.cluster.conversations import MAX_REPORTED, HeldConversation, HeldConversations, changes_between, check_conversation, with_changes
+from roost.cluster.replica import from_wire_name, to_wire_name
 from roost.service.codec.lengths import bounded_list
 from roost.v1 import messages_pb2
 
@@ -8,7 +9,7 @@ from roost.v1 import messages_pb2
 def conversation_to_wire(held: HeldConversation) -> messages_pb2.HeldConversation:
     return messages_pb2.HeldConversation(
         id=held.id,
-        model=held.model,
+        model=to_wire_name(held.model),
         tenant=held.tenant,
         prompt_bytes=held.prompt_bytes,
         marks=held.marks,
@@ -23,7 +24,15 @@ def conversation_from_wire(wire: messages_pb2.HeldConversation) -> HeldConversat
     """Decode one conversation. Raises InvalidField."""
     marks = tuple(wire.marks)
     held = HeldConversation(
-        wire.id, wire.model, wire.tenant, wire.prompt_bytes, marks, wire.tokens, wire.session, wire.saved, wire.evicted_bytes
+        wire.id,
+        from_wire_name(wire.model),
+        wire.tenant,
+        wire.prompt_bytes,
+        marks,
+        wire.tokens,
+        wire.session,
+        wire.saved,
+        wire.evicted_bytes,
     )
     return check_conversation(held)
 

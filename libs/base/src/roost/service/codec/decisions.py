@@ -8,6 +8,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.models.groups import MAX_MEMBERS
 from roost.cluster.names import check_model_name, check_priority, check_worker_name
 from roost.cluster.prefix import TextBytes
+from roost.cluster.replica import replicas_from_wire, replicas_to_wire
 from roost.placement.decision import Action, Decision, Move
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import MAX_EXCLUDED, NO_WORKERS, LastWorker, PlacementRequest
@@ -138,7 +139,7 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
     wire.model, wire.has_fallback = decision.model, decision.has_fallback
     wire.cache_peer = decision.cache_peer
     wire.dry_run = not decision.decision_id
-    wire.spare_copies.extend(decision.spare_copies)
+    wire.spare_copies.extend(replicas_to_wire(decision.spare_copies))
     for move in decision.moves:
         wire.moves.add(model=move.model, requests=move.requests, to_worker_id=move.to)
     return False
@@ -162,7 +163,7 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         policy=wire.policy,
         waited_for_load=wire.waited_for_load,
         moves=tuple(Move(move.model, move.requests, move.to_worker_id) for move in wire.moves),
-        spare_copies=tuple(wire.spare_copies),
+        spare_copies=replicas_from_wire(wire.spare_copies),
         model=wire.model,
         has_fallback=wire.has_fallback,
         cache_peer=wire.cache_peer,

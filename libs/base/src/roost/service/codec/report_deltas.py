@@ -14,6 +14,7 @@ from roost.cluster.conversations import NO_CONVERSATIONS
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES
 from roost.cluster.names import check_model_name
+from roost.cluster.replica import ModelOrReplica, from_wire_name, to_wire_name
 from roost.cluster.tracking.table_versions import edited
 from roost.cluster.worker_state import MAX_RESIDENT_MODELS, CatalogueModel, ModelStatus, ReportDelta, WorkerState
 from roost.service.codec.addresses import check_addresses
@@ -116,12 +117,12 @@ def delta_to_wire(state: WorkerState, before: WorkerState | None = None) -> mess
             wire.removed_models.append(name)
         else:
             wire.models.append(model_to_wire(status))
-    for name in sorted(changes.changed_timings):
-        timing = state.timings.get(name)
+    for key in sorted(changes.changed_timings, key=to_wire_name):
+        timing = state.timings.get(key)
         if timing is None:
-            wire.removed_timings.append(name)
+            wire.removed_timings.append(to_wire_name(key))
         else:
-            wire.timings.append(timing_to_wire(name, timing))
+            wire.timings.append(timing_to_wire(key, timing))
     stored, rates = (NOTHING_STORED, UNMEASURED_RATES) if before is None else (before.stored, before.fetch_rates)
     if state.stored is not stored or state.fetch_rates != rates:
         wire.storage.CopyFrom(storage_to_wire(state.stored, state.fetch_rates, stored))
@@ -149,7 +150,7 @@ def _apply_delta(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> Wo
         pools = pools_from_wire(wire.pools, pools)
     updated, measured = models_from_wire(wire, len(pools)), timings_from_wire(wire)
     removed = bounded_list("removed_models", wire.removed_models, MAX_RESIDENT_MODELS)
-    removed_timings = bounded_list("removed_timings", wire.removed_timings, MAX_TIMINGS)
+    removed_timings = [from_wire_name(name) for name in bounded_list("removed_timings", wire.removed_timings, MAX_TIMINGS)]
     models = _apply_changes("models", before.models, updated, removed)
     timings = _apply_changes("timings", before.timings, measured, removed_timings)
     check_length("timings", len(timings), MAX_TIMINGS)
@@ -164,14 +165,14 @@ def _apply_delta(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> Wo
     return build_state(wire, models, timings, changes, pools, stored, rates, before.conversations)
 
 
-def _apply_changes[T](field: str, before: Mapping[str, T], updated: Mapping[str, T], removed: Sequence[str]) -> Mapping[str, T]:
+def _apply_changes[K: ModelOrReplica, T](field: str, before: Mapping[K, T], updated: Mapping[K, T], removed: Sequence[K]) -> Mapping[K, T]:
     """Apply a delta report's changes to one per-model table of a worker's state. Return `before` itself if there are none."""
     if not updated and not removed:
         return before
     if removed and (len(set(removed)) != len(removed) or any(name in updated for name in removed)):
         raise InvalidField(f"removed_{field}", f"contains a duplicate, or a name that is also in `{field}`")
     for name in removed:
-        check_model_name(name, f"removed_{field}")
+        check_model_name(to_wire_name(name), f"removed_{field}")
     return edited(before, updated, removed)
 
 

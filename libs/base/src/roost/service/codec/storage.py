@@ -6,6 +6,7 @@ from typing import Final
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.tier_checks import check_rates, check_stored
 from roost.cluster.models.tiers import MAX_STORED_MODELS, NOTHING_STORED, UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
+from roost.cluster.replica import ModelOrReplica, from_wire_name, to_wire_name
 from roost.service.codec.memory_pools import footprint_from_wire, footprint_to_wire
 from roost.v1 import messages_pb2
 
@@ -52,19 +53,19 @@ def rates_from_wire(wire: messages_pb2.FetchRates) -> FetchRates:
 
 
 def storage_to_wire(
-    stored: Mapping[str, StoredModel], rates: FetchRates, before: Mapping[str, StoredModel] = NOTHING_STORED
+    stored: Mapping[ModelOrReplica, StoredModel], rates: FetchRates, before: Mapping[ModelOrReplica, StoredModel] = NOTHING_STORED
 ) -> messages_pb2.Storage:
     """Encode which models a worker has stored (on disk, for example) as changes since `before`, along with its download speeds."""
     wire = messages_pb2.Storage(fetch_rates=None if rates == UNMEASURED_RATES else rates_to_wire(rates))
-    changed = sorted(name for name, model in stored.items() if model != before.get(name))
-    wire.models.extend([stored_model_to_wire(name, stored[name]) for name in changed])
-    wire.removed_models.extend(sorted(name for name in before if name not in stored))
+    changed = sorted([name for name, model in stored.items() if model != before.get(name)], key=to_wire_name)
+    wire.models.extend([stored_model_to_wire(to_wire_name(name), stored[name]) for name in changed])
+    wire.removed_models.extend(sorted(to_wire_name(name) for name in before if name not in stored))
     return wire
 
 
 def stored_from_wire(
-    wire: messages_pb2.Storage, pool_count: int, before: Mapping[str, StoredModel] = NOTHING_STORED
-) -> Mapping[str, StoredModel]:
+    wire: messages_pb2.Storage, pool_count: int, before: Mapping[ModelOrReplica, StoredModel] = NOTHING_STORED
+) -> Mapping[ModelOrReplica, StoredModel]:
     """Apply a worker's reported storage changes to `before`, its previous table of stored models, and return the new table.
 
     A stored model is, for example, on disk or in sleep mode. `before` is not modified. Raises InvalidField.
@@ -80,7 +81,7 @@ def stored_from_wire(
     stored = dict(before)
     for name, model in changes.items():
         if model is None:
-            stored.pop(name, None)
+            stored.pop(from_wire_name(name), None)
         else:
-            stored[name] = model
+            stored[from_wire_name(name)] = model
     return stored or NOTHING_STORED

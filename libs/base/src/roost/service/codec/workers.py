@@ -11,9 +11,9 @@ from typing import Final
 from roost.cluster.conversations import NO_CONVERSATIONS, HeldConversations
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
-from roost.cluster.models.replica_names import MAX_REPLICAS_PER_WORKER, number_of, replica_name
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
 from roost.cluster.names import MAX_REQUEST_ID, PRIORITIES, check_model_name
+from roost.cluster.replica import MAX_REPLICAS_PER_WORKER, ModelOrReplica, from_wire_name, to_wire_name
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values, state_copier
 from roost.cluster.worker_state import (
     MAX_FAILING,
@@ -99,8 +99,7 @@ def model_to_wire(status: ModelStatus) -> messages_pb2.ModelStatus:
         wire.tasks.CopyFrom(tasks_to_wire(status.tasks))
     for replica in status.replicas:
         wire.replicas.append(model_to_wire(replica))
-        wire.replicas[-1].name = status.name
-        wire.replicas[-1].replica = number_of(replica.name)
+        wire.replicas[-1].replica = replica.number
     return wire
 
 
@@ -129,11 +128,13 @@ def model_from_wire(wire: messages_pb2.ModelStatus, pool_count: int = 0) -> Mode
         numbers = [each.replica for each in wire.replicas]
         if len(set(numbers)) < len(numbers) or not 1 <= min(numbers) <= max(numbers) <= MAX_REPLICAS_PER_WORKER:
             raise InvalidField("models.replicas", f"must have different numbers, each 1-{MAX_REPLICAS_PER_WORKER}")
-        replicas = tuple([_status_from_wire(each, replica_name(wire.name, each.replica), pool_count, ()) for each in wire.replicas])
-    return _status_from_wire(wire, wire.name, pool_count, replicas)
+        replicas = tuple([_status_from_wire(each, wire.name, each.replica, pool_count, ()) for each in wire.replicas])
+    return _status_from_wire(wire, wire.name, 1, pool_count, replicas)
 
 
-def _status_from_wire(wire: messages_pb2.ModelStatus, name: str, pool_count: int, replicas: tuple[ModelStatus, ...]) -> ModelStatus:
+def _status_from_wire(
+    wire: messages_pb2.ModelStatus, name: str, number: int, pool_count: int, replicas: tuple[ModelStatus, ...]
+) -> ModelStatus:
     phase = PHASE_OF.get(wire.phase)
     if phase is None:
         raise InvalidField("models.phase", f"must be MODEL_PHASE_LOADING or MODEL_PHASE_READY (got {wire.phase} for {wire.name[:80]!r})")
@@ -157,6 +158,7 @@ def _status_from_wire(wire: messages_pb2.ModelStatus, name: str, pool_count: int
         wire.lone,
         wire.overdue_s,
         replicas,
+        number,
     )
 
 
@@ -168,7 +170,7 @@ def state_to_wire(state: WorkerState) -> messages_pb2.WorkerLoadReport:
     wire = common_fields_to_wire(state)
     wire.loaded_models.extend(state.ready_models)
     wire.models.extend([model_to_wire(state.models[name]) for name in sorted(state.models)])
-    wire.timings.extend([timing_to_wire(name, state.timings[name]) for name in sorted(state.timings)])
+    wire.timings.extend([timing_to_wire(name, state.timings[name]) for name in sorted(state.timings, key=to_wire_name)])
     if state.stored or state.fetch_rates != UNMEASURED_RATES:
         wire.storage.CopyFrom(storage_to_wire(state.stored, state.fetch_rates))
     return wire
@@ -183,7 +185,7 @@ def common_fields_to_wire(state: WorkerState) -> messages_pb2.WorkerLoadReport:
     if state.pools:
         wire.pools.extend([pool_to_wire(pool) for pool in state.pools])
     if state.failing:
-        wire.failing.extend([_failing_to_wire(name, state.failing[name]) for name in sorted(state.failing)])
+        wire.failing.extend([_failing_to_wire(name, state.failing[name]) for name in sorted(state.failing, key=to_wire_name)])
     if state.catalogue is not None:
         wire.catalogue.CopyFrom(catalogue_to_wire(state.catalogue))
     if state.cache is not None:
@@ -191,7 +193,7 @@ def common_fields_to_wire(state: WorkerState) -> messages_pb2.WorkerLoadReport:
     return wire
 
 
-def state_from_wire(wire: messages_pb2.WorkerLoadReport, last_stored: Mapping[str, StoredModel] = NOTHING_STORED) -> WorkerState:
+def state_from_wire(wire: messages_pb2.WorkerLoadReport, last_stored: Mapping[ModelOrReplica, StoredModel] = NOTHING_STORED) -> WorkerState:
     """Decode a worker's full state report. Raises InvalidField.
 
     `last_stored` is the previous report's table of stored models. The result shares that object if the table is unchanged.
@@ -221,10 +223,10 @@ _copy_scalars: Final = state_copier(
 def build_state(  # noqa: PLR0913, PLR0917
     wire: messages_pb2.WorkerLoadReport,
     models: Mapping[str, ModelStatus],
-    timings: Mapping[str, ModelTiming],
+    timings: Mapping[ModelOrReplica, ModelTiming],
     changes: ReportDelta | None,
     pools: tuple[MemoryPool, ...],
-    stored: Mapping[str, StoredModel],
+    stored: Mapping[ModelOrReplica, StoredModel],
     rates: FetchRates,
     last_conversations: HeldConversations,
 ) -> WorkerState:
@@ -279,11 +281,11 @@ def models_from_wire(wire: messages_pb2.WorkerLoadReport, pool_count: int) -> di
     return models
 
 
-def timings_from_wire(wire: messages_pb2.WorkerLoadReport) -> dict[str, ModelTiming]:
+def timings_from_wire(wire: messages_pb2.WorkerLoadReport) -> dict[ModelOrReplica, ModelTiming]:
     """Decode the measured timings per model in a worker's state report. Raises InvalidField."""
-    timings: dict[str, ModelTiming] = {}
+    timings: dict[ModelOrReplica, ModelTiming] = {}
     for each in bounded_list("timings", wire.timings, MAX_TIMINGS):
-        name = check_model_name(each.name, "timings.name")
+        name = from_wire_name(check_model_name(each.name, "timings.name"))
         if name in timings:
             raise InvalidField("timings", "names a model twice")
         timings[name] = _timing_from_wire(each)
@@ -307,9 +309,9 @@ def _timing_from_wire(wire: messages_pb2.ModelTiming) -> ModelTiming:
     )
 
 
-def timing_to_wire(name: str, timing: ModelTiming) -> messages_pb2.ModelTiming:
+def timing_to_wire(name: ModelOrReplica, timing: ModelTiming) -> messages_pb2.ModelTiming:
     wire = messages_pb2.ModelTiming(
-        name=name,
+        name=to_wire_name(name),
         service_time_s=timing.service_time_s,
         load_time_s=timing.load_time_s,
         prompt_token_s=timing.prompt_token_s,
@@ -329,16 +331,20 @@ def timing_to_wire(name: str, timing: ModelTiming) -> messages_pb2.ModelTiming:
     return wire
 
 
-def _failing_to_wire(name: str, failing: ModelFailure) -> messages_pb2.FailingModel:
+def _failing_to_wire(name: ModelOrReplica, failing: ModelFailure) -> messages_pb2.FailingModel:
     return messages_pb2.FailingModel(
-        name=name, failed_loads=failing.failed_loads, lost_calls=failing.lost_calls, why=failing.why, silent=failing.may_be_healthy
+        name=to_wire_name(name),
+        failed_loads=failing.failed_loads,
+        lost_calls=failing.lost_calls,
+        why=failing.why,
+        silent=failing.may_be_healthy,
     )
 
 
-def _failing_from_wire(wire: messages_pb2.WorkerLoadReport) -> Mapping[str, ModelFailure]:
+def _failing_from_wire(wire: messages_pb2.WorkerLoadReport) -> Mapping[ModelOrReplica, ModelFailure]:
     check_length("failing", len(wire.failing), MAX_FAILING)
     failing = {
-        check_model_name(each.name, "failing.name"): ModelFailure(each.failed_loads, each.lost_calls, each.why, each.silent)
+        from_wire_name(check_model_name(each.name, "failing.name")): ModelFailure(each.failed_loads, each.lost_calls, each.why, each.silent)
         for each in wire.failing
     }
     if len(failing) != len(wire.failing):

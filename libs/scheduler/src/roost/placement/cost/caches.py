@@ -13,8 +13,8 @@ import math
 from typing import Final
 
 from roost.cluster.conversations import ConversationMatch
-from roost.cluster.models.replica_names import worker_of
 from roost.cluster.prefix import COPY_SHARE, MIN_COPY_S, NO_TEXT, TextBytes, TokenSize
+from roost.cluster.replica import worker_of
 from roost.cluster.work import ServerSpeeds
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.decision import CachedPrompt

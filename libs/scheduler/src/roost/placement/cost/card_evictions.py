@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 
 from roost.cluster.names import MAX_NAMED_VICTIMS
+from roost.cluster.replica import Replica
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.cost.memory import Victim
 from roost.placement.state.candidate import Candidate
@@ -29,7 +30,7 @@ def victims_by_card(
     return {card: victims for card, victims in found.items() if victims is not None}
 
 
-def first_victims(eviction: EvictionCosts, candidate: Candidate, model: str) -> tuple[str, ...]:
+def first_victims(eviction: EvictionCosts, candidate: Candidate, model: str) -> tuple[Replica, ...]:
     """Return the idle models that a worker should evict first for a load: those on its cheapest GPU, and then the spare replicas."""
     spare = eviction.surplus_replicas(candidate, model)
     if len(candidate.host.unpinned_pools) <= 2 or eviction.fits_without_eviction(candidate, model):
@@ -37,4 +38,4 @@ def first_victims(eviction: EvictionCosts, candidate: Candidate, model: str) -> 
     idle = [each for each in eviction.victims(candidate) if not each.is_protected]
     options = victims_by_card(eviction, candidate, model, idle).values()
     cheapest = min(options, key=lambda victims: math.fsum([each.cost_s for each in victims]), default=())
-    return tuple(dict.fromkeys([*[each.model for each in cheapest], *spare]))[:MAX_NAMED_VICTIMS]
+    return tuple(dict.fromkeys([*[each.replica for each in cheapest], *spare]))[:MAX_NAMED_VICTIMS]

@@ -11,8 +11,8 @@ A wrong try costs little: the client asks again with the context that was exceed
 
 from typing import Final
 
-from roost.cluster.models.replica_names import worker_of
 from roost.cluster.prefix import TokenSize
+from roost.cluster.replica import worker_of
 from roost.placement.cost.prospects import Prospects
 from roost.placement.request import PlacementRequest
 from roost.placement.state.fleet import Fleet

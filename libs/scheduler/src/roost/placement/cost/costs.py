@@ -39,7 +39,7 @@ class Backlog:
         if waiting is None:
             waiting = self._sums[group] = sum([self._waiting(name, group) for name in self._queued])
         for name in candidate.state.failing:
-            if name != model:
+            if isinstance(name, str) and name != model:
                 waiting -= self._waiting(name, group)
         return waiting - self._waiting(model, group)
 

@@ -17,8 +17,8 @@ from typing import NamedTuple
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import GGUF_ENGINES, is_external
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import EXTERNAL, WAKE_BYTES_PER_S, StorageTier
+from roost.cluster.replica import ModelOrReplica, Replica, model_of
 from roost.cluster.tracking.stored_models import has_adapter_loaded, tier_on
 from roost.cluster.tracking.worker_memory import holding_of
 from roost.cluster.view import ClusterView, WorkerEntry
@@ -36,7 +36,7 @@ from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 
 _DISK = StorageTier.DISK  # cached: enum member lookup is slow
 NEVER_MEASURED = ModelTiming()
-NO_TIMINGS: Mapping[str, ModelTiming] = {}
+NO_TIMINGS: Mapping[ModelOrReplica, ModelTiming] = {}
 
 
 class LearnedSnapshot(NamedTuple):
@@ -86,18 +86,19 @@ class WaitEstimator:
             before, delta = None, None
         if delta is not None and not delta.changed_timings:
             return
-        known: Mapping[str, ModelTiming] = NO_TIMINGS if before is None else before.state.timings
-        timings: Mapping[str, ModelTiming] = NO_TIMINGS if after is None else after.state.timings
+        known: Mapping[ModelOrReplica, ModelTiming] = NO_TIMINGS if before is None else before.state.timings
+        timings: Mapping[ModelOrReplica, ModelTiming] = NO_TIMINGS if after is None else after.state.timings
         if delta is None and known == timings:
             return
         named = {*known, *timings} if delta is None else delta.changed_timings
         measured = [name for name in named if (now := timings.get(name)) is not (was := known.get(name)) and now != was]
         if not measured:
             return
-        self.services.learn(measured, known, timings)
+        models = [name for name in measured if isinstance(name, str)]  # a further replica has only speeds of its own
+        self.services.learn(models, known, timings)
         self.workloads.learn(measured, None if before is None else before.state, None if after is None else after.state)
         has_new_load = False
-        for model in measured:
+        for model in models:
             load_s = timings.get(model, NEVER_MEASURED).load_time_s
             is_kept = model in self._load_time_s or len(self._load_time_s) < MAX_MODELS
             if load_s and load_s != known.get(model, NEVER_MEASURED).load_time_s and is_kept:
@@ -185,7 +186,7 @@ class WaitEstimator:
             return FREE_SLOT
         if waiting > _round_size(candidate):
             return DEPENDS_ON_MODEL
-        if candidate.loading and count_blocked(candidate):  # without concurrency limits, only a load blocks requests
+        if candidate.is_loading and count_blocked(candidate):  # without concurrency limits, only a load blocks requests
             return DEPENDS_ON_MODEL
         service_s = candidate.service_time_s
         if service_s is None:
@@ -258,8 +259,6 @@ class WaitEstimator:
 
     def model_service_s(self, candidate: Candidate, model: str) -> float:
         """Return the mean run time of one request for the model on the worker: as measured, else the mean of all models, else a default."""
-        if model.endswith(" "):
-            candidate, model = candidate.replica(model), model_of(model)
         services = self.services
         service_s = services.pooled_s(model) if services.undersampled else services.by_model.get(model)
         if service_s and model in self.workloads.typical:
@@ -283,13 +282,13 @@ class WaitEstimator:
     def _mean_service_s(self, candidate: Candidate) -> float:
         """Return the mean run time of the worker's running and queued requests. If idle, average the models it has timed; 0.0 if none."""
         requests, total_s, model_service_s = 0, 0.0, self.model_service_s
-        for name, status in candidate.state.models.items():
+        for status in candidate.statuses:
             if weight := status.in_flight + status.queued:
                 requests += weight
-                total_s += weight * model_service_s(candidate, name)
+                total_s += weight * model_service_s(candidate.record_of(status.replica), status.name)
         if requests:
             return total_s / requests
-        measured = [model_service_s(candidate, name) for name, timing in candidate.state.timings.items() if timing.service_time_s]
+        measured = [model_service_s(candidate, model_of(name)) for name, timing in candidate.state.timings.items() if timing.service_time_s]
         return math.fsum(measured) / len(measured) if measured else 0.0
 
     @property
@@ -327,8 +326,6 @@ class WaitEstimator:
 
     def tier(self, candidate: Candidate, model: str) -> StorageTier:
         """Return where the worker would get the model's weights from, such as its memory, its disk, another worker or the hub."""
-        if model.endswith(" "):
-            candidate, model = candidate.replica(model), model_of(model)
         known, state = self._catalogue_entry(candidate, model), candidate.state
         if known is None or not known.download_bytes:
             return tier_on(state, model, known, is_on_peer=False) if model in state.stored or model in state.models else _DISK
@@ -361,7 +358,7 @@ class WaitEstimator:
     def return_s(self, candidate: Candidate, model: str) -> float:
         """Return the seconds that a model needs to come back after an eviction. One that has woken on this worker will sleep again."""
         load_s = self.disk_load_s(candidate, model)
-        timing = candidate.state.timings.get(model_of(model), NEVER_MEASURED)
+        timing = candidate.state.timings.get(model, NEVER_MEASURED)
         return min(load_s, timing.unload_time_s + timing.wake_time_s) if timing.wake_time_s else load_s
 
     def downtime_share(self, candidate: Candidate, victim: str, sleeper: str) -> float:
@@ -389,7 +386,7 @@ class WaitEstimator:
 
     def unload_s(self, candidate: Candidate, model: str) -> float:
         """Return how long the model takes to release its memory on the worker once it is evicted; 0.0 if never measured."""
-        return candidate.state.timings.get(model_of(model), NEVER_MEASURED).unload_time_s
+        return candidate.state.timings.get(model, NEVER_MEASURED).unload_time_s
 
     def adapter_load_s(self, candidate: Candidate, adapter: str) -> float:
         """Return the time to load a LoRA adapter into its base model on the worker; 0.0 if the adapter is loaded."""
@@ -402,7 +399,7 @@ class WaitEstimator:
 
     def _wake_s(self, candidate: Candidate, model: str) -> float:
         """Return the seconds to wake a model from sleep mode: as measured on this worker, else estimated from the model's size."""
-        timing = candidate.state.timings.get(model_of(model), NEVER_MEASURED)
+        timing = candidate.state.timings.get(model, NEVER_MEASURED)
         return timing.wake_time_s or self.size_bytes(candidate, model) / WAKE_BYTES_PER_S
 
     def _fetch_s(self, candidate: Candidate, model: str, tier: StorageTier | None) -> float:
@@ -419,7 +416,6 @@ class WaitEstimator:
 
     def disk_load_s(self, candidate: Candidate, model: str) -> float:
         """Return the model's load time from disk: as measured on this worker, else on any, else as configured or estimated by size."""
-        model = model_of(model)
         timing = candidate.state.timings.get(model)
         if timing is not None and timing.load_time_s:
             return timing.load_time_s
@@ -428,13 +424,13 @@ class WaitEstimator:
 
     def _memory_s(self, candidate: Candidate, model: str, now: float) -> float:
         """Return the seconds until the worker has enough free memory to load the model."""
-        candidate, model = candidate.host, candidate.name_of(model)
+        candidate, replica = candidate.host, candidate.replica_of(model)
         known = self._catalogue_entry(candidate, model)
         if known is None or not known.size_bytes or not candidate.state.memory_capacity_bytes:
             return 0.0
         if candidate.unpinned_pools:
             pools = candidate.held_pools or candidate.cache_held_pools(self._held_pools(candidate, model))
-            seconds = pools.seconds_until(_holding_on(candidate, model, known))
+            seconds = pools.seconds_until(_holding_on(candidate, replica, known))
             return seconds and max(0.0, seconds - candidate.entry.age_s(now))
         held = candidate.held_memory or candidate.cache_held_memory(self._held_memory(candidate, model))
         if known.size_bytes <= held.free_bytes:
@@ -453,8 +449,9 @@ class WaitEstimator:
     def _held_pools(self, candidate: Candidate, model: str) -> HeldPools:
         return HeldPools(
             candidate.state,
-            lambda name: self.holding(candidate, name),
-            lambda status: status.ready_in_s or self.full_load_s(candidate, status.name),
+            candidate.statuses,
+            lambda replica: self.holding_for(candidate, replica),
+            lambda status: status.ready_in_s or self.full_load_s(candidate.record_of(status.replica), status.name),
             self.mixed_service_s(candidate, model),
             candidate.fetching,
         )
@@ -464,8 +461,12 @@ class WaitEstimator:
         known = self._catalogue_entry(candidate, model)
         if known is None:
             return Holding(0)
-        wanted = _holding_on(candidate.host, candidate.name_of(model), known)
+        wanted = _holding_on(candidate.host, candidate.replica_of(model), known)
         return as_large_as_replicas(wanted, candidate, known.name, self._ready_on(known.name)) if known.is_auto_sized else wanted
+
+    def holding_for(self, worker: Candidate, replica: Replica) -> Holding:
+        """Return `holding` for any replica of the worker."""
+        return self.holding(worker.record_of(replica), replica.model)
 
     def size_bytes(self, candidate: Candidate, model: str) -> int:
         """Return the memory that the model would use on the worker; 0 if unknown."""
@@ -476,7 +477,7 @@ class WaitEstimator:
 
     def _catalogue_entry(self, candidate: Candidate, model: str) -> CatalogueModel | None:
         """Return the model's settings from the worker's list of loadable models, else from the cluster-wide list."""
-        catalogue, model = candidate.entry.catalogue, model_of(model)
+        catalogue = candidate.entry.catalogue
         return (None if catalogue is None else catalogue.models.get(model)) or self._view.model(model)
 
 
@@ -489,11 +490,11 @@ def _has_more_urgent(candidate: Candidate, priority: int) -> bool:
     return any(candidate.state.queue_by_priority[priority + 1 :])
 
 
-def _holding_on(candidate: Candidate, name: str, known: CatalogueModel) -> Holding:
+def _holding_on(candidate: Candidate, replica: Replica, known: CatalogueModel) -> Holding:
     """Return the host and GPU memory that a replica needs on the worker. One in sleep mode must wake on the same GPUs as before."""
-    wanted, stored = holding_of(known), candidate.state.stored.get(name)
+    wanted, stored = holding_of(known), candidate.state.stored.get(replica.key)
     if stored is None or stored.footprint is None or known.footprint is None or len(stored.footprint.cards) != known.footprint.gpus:
-        return wanted.avoiding(candidate.sibling_cards(name))
+        return wanted.avoiding(candidate.sibling_cards(replica))
     return wanted.on(stored.footprint.cards)
 
 

@@ -10,8 +10,8 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 
 from roost.cluster.memory.pools import Footprint
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import MAX_NAMED_VICTIMS
+from roost.cluster.replica import Replica
 from roost.cluster.values import value
 from roost.cluster.work import NO_WORK
 from roost.cluster.worker_state import AgentTasks
@@ -58,9 +58,8 @@ class EvictionCosts:
 
     def fits_without_eviction(self, candidate: Candidate, model: str) -> bool:
         """Return whether the model fits on the worker without an eviction."""
-        candidate, model = candidate.host, candidate.name_of(model)
-        if candidate.unpinned_pools:
-            has_space = self._expected_memory(candidate).free.has_space_for(self.estimates.holding(candidate, model))
+        if candidate.host.unpinned_pools:
+            has_space = self._expected_memory(candidate.host).free.has_space_for(self.estimates.holding(candidate, model))
             return has_space and not self.shared_ram.lacks_ram(candidate, model)
         return self.estimates.size_bytes(candidate, model) <= self.free_bytes(candidate)
 
@@ -71,12 +70,11 @@ class EvictionCosts:
 
         The model may not use the GPUs in `avoided`.
         """
-        candidate, model = candidate.host, candidate.name_of(model)
         if self.shared_ram.evicts_for_replica(candidate, model):
             return None
-        if candidate.unpinned_pools:
+        if candidate.host.unpinned_pools:
             wanted = self.estimates.holding(candidate, model).avoiding(avoided)
-            return self._expected_memory(candidate).victims_for(wanted, _of_others(allowed, model))
+            return self._expected_memory(candidate.host).victims_for(wanted, _of_others(allowed, candidate.replica_of(model)))
         missing_bytes = self.estimates.size_bytes(candidate, model) - self.free_bytes(candidate)
         if missing_bytes <= 0:
             return ()
@@ -94,7 +92,7 @@ class EvictionCosts:
         if len(host.unpinned_pools) <= 2:
             return wanted.footprint
         expected = self._expected_memory(host)
-        placed = expected.placed.get(candidate.name_of(model))
+        placed = expected.placed.get(candidate.replica_of(model))
         return (placed or wanted.on(expected.free.gpus_for(wanted) or ())).footprint
 
     def costless_victims(self, candidate: Candidate) -> list[Victim]:
@@ -109,36 +107,36 @@ class EvictionCosts:
         """Return the worker's free bytes, plus the bytes of its idle models whose eviction is expected to delay no request."""
         return self.free_bytes(candidate) + sum([each.size_bytes for each in self.costless_victims(candidate)])
 
-    def surplus_replicas(self, candidate: Candidate, model: str) -> tuple[str, ...]:
+    def surplus_replicas(self, candidate: Candidate, model: str) -> tuple[Replica, ...]:
         """Return the worker's idle models to evict first to fit `model`: those whose replicas elsewhere can carry their traffic."""
         if self.fits_without_eviction(candidate, model):
             return ()
         candidate = candidate.host
         # models with reservations last
-        return tuple(sorted(self._residents(candidate).surplus, key=candidate.reserved.by_model.__contains__))
+        return tuple(sorted(self._residents(candidate).surplus, key=candidate.reserved.by_replica().__contains__))
 
     def may_be_evicted(self, candidate: Candidate, model: str) -> bool:
         """Return whether a loaded model may be evicted to make room for a load that the scheduler has just assigned to this worker."""
-        candidate, model = candidate.host, candidate.name_of(model)
-        reserved, models = candidate.reserved, candidate.state.models
-        if reserved.by_model.keys() <= models.keys():
+        candidate, replica = candidate.host, candidate.replica_of(model)
+        reserved, loads = candidate.reserved, candidate.unreported_loads()
+        if not loads:
             return False
         evicted = self._expected_memory(candidate).evicted if candidate.unpinned_pools else None
         if not (self.free_bytes(candidate) < 0 if evicted is None else evicted):
             return False
-        if not any(each.model not in models and self.now < each.made_at + LOAD_START_TIMEOUT_S for each in reserved.open.values()):
+        if not any(each.replica in loads and self.now < each.made_at + LOAD_START_TIMEOUT_S for each in reserved.open.values()):
             return False
         if reserved.loads:  # a forecast may have chosen any victim
             return True
         if evicted is not None:
-            return model in evicted or any(each.is_protected for each in evicted.values())
+            return replica in evicted or any(each.is_protected for each in evicted.values())
         return self._is_among_first_victims(candidate, model)
 
     def _is_among_first_victims(self, candidate: Candidate, model: str) -> bool:
         """Predict whether the worker's pending model loads could evict `model`. For CPU-only workers."""
         missing_bytes = -self.free_bytes(candidate)
         for victim in self._eviction_order(candidate):
-            if victim.model == model or victim.is_protected:  # only the worker knows which busy model it will evict
+            if victim.replica.model == model or victim.is_protected:  # only the worker knows which busy model it will evict
                 return True
             missing_bytes -= victim.size_bytes
             if missing_bytes <= 0:
@@ -147,12 +145,11 @@ class EvictionCosts:
 
     def forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast:
         """Return the wait for memory, and the delay to other requests, if the worker evicted models to make room for `model`."""
-        candidate, model = candidate.host, candidate.name_of(model)
-        if model in candidate.sleepers and (waking := self._wake_forecast_for(candidate, model)) is not None:
+        if candidate.replica_of(model) in candidate.host.sleepers and (waking := self._wake_forecast_for(candidate, model)) is not None:
             return waking
         if self.shared_ram.lacks_ram(candidate, model):
             return self._shared_forecast_for(candidate, model)
-        if candidate.unpinned_pools:
+        if candidate.host.unpinned_pools:
             return self._pooled_forecast_for(candidate, model)
         size, is_replica = self.estimates.size_bytes(candidate, model), self._fleet.has_ready(model)
         forecasts = self._cache_for(candidate).forecasts
@@ -190,33 +187,35 @@ class EvictionCosts:
         victims = self.shared_ram.victims_for(candidate, model, self._eviction_order)
         if victims is None:  # the RAM is held by pins, by its own replica, or by models that reports no longer list
             return EvictionForecast(self.estimates.mixed_service_s(candidate, model), 0.0, 0.0)
-        is_replica = self._fleet.has_ready(model_of(model))
+        is_replica = self._fleet.has_ready(model)
         return combined([self._forecast_eviction(owner, [victim], math.inf, is_replica=is_replica) for owner, victim in victims])
 
     def _wake_forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast | None:
         """Estimate the cost of evicting other models to wake `model` from sleep mode. None if evicting is unnecessary or not enough."""
+        record, candidate = candidate, candidate.host
         is_pooled = bool(candidate.unpinned_pools)
         order = self._pooled_order(candidate, self._expected_memory(candidate)) if is_pooled else self._eviction_order(candidate)
-        victims = self.victims_for(candidate, model, order)
+        victims = self.victims_for(record, model, order)
         if not victims:
             return None
-        forecast = self._forecast_eviction(candidate, victims, math.inf, is_replica=self._fleet.has_ready(model_of(model)))
+        forecast = self._forecast_eviction(candidate, victims, math.inf, is_replica=self._fleet.has_ready(model))
         # Both the number of delayed requests and their wait shrink with the downtime, so the share is squared. A load from disk gets no
         # such discount, because it occupies the GPUs on which the evicted model must wake.
-        share = max([self.estimates.downtime_share(candidate, victim.model, model) for victim in victims])
+        share = max([self.estimates.downtime_share(candidate, victim.replica.model, model) for victim in victims])
         tasks_s = self.tasks_delay_s(forecast.holds)  # already priced by the time to wake
         eviction_s = tasks_s + max(0.0, forecast.eviction_s - tasks_s) * share * share
         return forecast._replace(eviction_s=eviction_s, own_s=forecast.own_s * share * share)
 
     def _pooled_forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast:
         """Estimate the delay caused by evicting models so that `model` fits on a GPU worker, allowing for loads already assigned there."""
-        wanted, is_replica = key = self.estimates.holding(candidate, model), self._fleet.has_ready(model_of(model))
+        wanted, is_replica = key = self.estimates.holding(candidate, model), self._fleet.has_ready(model)
+        candidate, replica = candidate.host, candidate.replica_of(model)
         forecasts = self._cache_for(candidate).forecasts
         forecast = forecasts.get(key)
         if forecast is not None:
             return forecast
         expected = self._expected_memory(candidate)
-        victims = expected.victims_for(wanted, _of_others(self._pooled_order(candidate, expected), model)) if wanted.size_bytes else []
+        victims = expected.victims_for(wanted, _of_others(self._pooled_order(candidate, expected), replica)) if wanted.size_bytes else []
         if victims is None:
             forecast = self._forecast_eviction(candidate, self.victims(candidate), math.inf, is_replica=is_replica)
         elif victims:
@@ -232,26 +231,26 @@ class EvictionCosts:
 
     def _expected_memory(self, candidate: Candidate) -> ExpectedMemory:
         """Predict a GPU worker's memory use once its pending model loads have finished. The result is cached and updated incrementally."""
-        expected, models = candidate.expected_memory, candidate.state.models
+        expected = candidate.expected_memory
         if expected is None:
-            waiting = [each for each in models.values() if not each.size_bytes and not each.is_ready] if candidate.has_unsized else []
+            waiting = [each for each in candidate.statuses if not each.size_bytes and not each.is_ready] if candidate.has_unsized else []
             if candidate.fetching:
                 waiting = [each for each in waiting if self.estimates.needs_memory_soon(candidate, each.name)]
-            expected = candidate.cache_expected_memory(ExpectedMemory(candidate.state, has_waiting_loads=bool(waiting)))
+            expected = candidate.cache_expected_memory(ExpectedMemory(candidate.state, candidate.statuses, has_waiting_loads=bool(waiting)))
             if len(candidate.unpinned_pools) > 2 and (catalogue := candidate.entry.catalogue) is not None:
-                expected.free.preference = preference_of(candidate.state, catalogue.models, candidate.sleepers)
+                expected.free.preference = preference_of(candidate.state, candidate.statuses, catalogue.models, candidate.sleepers)
             for status in waiting if len(waiting) < 2 else sorted(waiting, key=lambda each: each.ready_in_s):
-                self._add_load(candidate, expected, status.name)
-        for model in candidate.reserved.by_model:
-            if model not in models and model not in expected.counted:
-                self._add_load(candidate, expected, model)
+                self._add_load(candidate, expected, status.replica)
+        for replica in candidate.unreported_loads():
+            if replica not in expected.counted:
+                self._add_load(candidate, expected, replica)
         return expected
 
-    def _add_load(self, candidate: Candidate, expected: ExpectedMemory, model: str) -> None:
-        expected.add_load(model, self.estimates.holding(candidate, model), self._pooled_order(candidate, expected))
+    def _add_load(self, candidate: Candidate, expected: ExpectedMemory, replica: Replica) -> None:
+        expected.add_load(replica, self.estimates.holding_for(candidate, replica), self._pooled_order(candidate, expected))
 
     def _pooled_order(self, candidate: Candidate, expected: ExpectedMemory) -> Iterable[Victim]:
-        if expected.placed or candidate.reserved.by_model:
+        if expected.placed or candidate.reserved.count:
             return self._eviction_order(candidate, tuple(expected.placed))
         return self.victims(candidate)
 
@@ -270,7 +269,7 @@ class EvictionCosts:
         holds: tuple[TaskHold, ...] = ()
         for victim in victims:
             missing_bytes -= victim.size_bytes
-            replica, model = candidate.replica(victim.model), model_of(victim.model)
+            replica, model = candidate.record_of(victim.replica), victim.replica.model
             if is_replica:
                 eviction_s += self._replacement_cost_s(replica, model)
             elif victim.cost_s:
@@ -280,7 +279,7 @@ class EvictionCosts:
                 eviction_s, own_s = eviction_s + to_others_s + to_self_s, own_s + to_self_s
             memory_s = max(memory_s, victim.evictable_in_s)
             freed_slots += victim.busy_slots
-            unload_s = max(unload_s, self.estimates.unload_s(candidate, victim.model))  # victims unload in parallel
+            unload_s = max(unload_s, self.estimates.unload_s(candidate, model))  # victims unload in parallel
             if missing_bytes <= 0:
                 break
         return EvictionForecast(memory_s, eviction_s, freed_slots, unload_s, own_s, holds)
@@ -334,25 +333,25 @@ class EvictionCosts:
         others_share = self.demand.others_share(model, self.now, self.estimates.model_service_s(candidate, model))
         return tasks.announced + others_share * tasks.inferred
 
-    def _eviction_order(self, candidate: Candidate, pending: Sequence[str] | None = None) -> Iterator[Victim]:
+    def _eviction_order(self, candidate: Candidate, pending: Sequence[Replica] | None = None) -> Iterator[Victim]:
         """Yield the worker's models in the order in which it would evict them.
 
         Idle models that were just assigned a request come near the end. The models that it is about to load (`pending`) come last.
         """
-        reserved, victims = candidate.reserved.by_model, self._residents(candidate).victims
+        reserved, victims = candidate.reserved.by_replica(), self._residents(candidate).victims
         for victim in victims:
-            if victim.is_protected or victim.model not in reserved:
+            if victim.is_protected or victim.replica not in reserved:
                 yield victim
         for victim in victims:
-            if victim.model in reserved and not victim.is_protected:
-                yield victim._replace(evictable_in_s=self.estimates.model_service_s(candidate, victim.model))
-        for model in [name for name in reserved if name not in candidate.state.models] if pending is None else pending:
-            usage, load_s = self.usage(candidate, model), self.estimates.full_load_s(candidate, model)
-            size, cost_s = (
-                self.estimates.size_bytes(candidate, model),
-                self._eviction_cost_s(candidate.replica(model), model_of(model), usage),
-            )
-            yield _new_tuple(Victim, (True, 0.0, model, size, cost_s, (1.0 + self._tuning.residency_loads) * load_s, _busy_slots(usage)))
+            if victim.replica in reserved and not victim.is_protected:
+                yield victim._replace(
+                    evictable_in_s=self.estimates.model_service_s(candidate.record_of(victim.replica), victim.replica.model)
+                )
+        for replica in candidate.unreported_loads() if pending is None else pending:
+            record, model = candidate.record_of(replica), replica.model
+            usage, load_s = self.usage(record, model), self.estimates.full_load_s(record, model)
+            size, cost_s = self.estimates.size_bytes(record, model), self._eviction_cost_s(record, model, usage)
+            yield _new_tuple(Victim, (True, 0.0, replica, size, cost_s, (1.0 + self._tuning.residency_loads) * load_s, _busy_slots(usage)))
 
     def free_bytes(self, candidate: Candidate) -> float:
         """Return the worker's memory that is neither used nor needed by loads just assigned to it; infinite if it has no memory limit."""
@@ -360,14 +359,13 @@ class EvictionCosts:
         state = candidate.state
         if not state.memory_capacity_bytes:
             return math.inf
-        free, models = state.memory_capacity_bytes - state.memory_used_bytes - candidate.unusable_bytes, state.models
+        free = state.memory_capacity_bytes - state.memory_used_bytes - candidate.unusable_bytes
         if candidate.has_unsized:
-            for status in models.values():
+            for status in candidate.statuses:
                 if not status.size_bytes and self.estimates.needs_memory_soon(candidate, status.name):  # not yet counted as used
-                    free -= self.estimates.size_bytes(candidate, status.name)
-        for model in candidate.reserved.by_model:
-            if model not in models:
-                free -= self.estimates.size_bytes(candidate, model)
+                    free -= self.estimates.holding_for(candidate, status.replica).size_bytes
+        for replica in candidate.unreported_loads():
+            free -= self.estimates.holding_for(candidate, replica).size_bytes
         if state.shared_ram_id and not state.pools:
             return min(free, self.shared_ram.free_bytes(candidate))
         return free
@@ -431,7 +429,6 @@ class EvictionCosts:
 
         Replicas whose context is too short for this worker's prompts are not counted. If its own is too short, the rate is 0.
         """
-        candidate, model = candidate.replica(model), model_of(model)
         rate = self.demand.rate(model, self.now)
         replicas = len(self._fleet.ready_on(model))
         if too_short := self._too_short(candidate, model):
@@ -466,8 +463,7 @@ class EvictionCosts:
 
     def _busy_slots(self, candidate: Candidate) -> float:
         """Return the mean number of the worker's slots kept busy by requests for the models that it holds or is about to load."""
-        models = candidate.state.models
-        coming = math.fsum([_busy_slots(self.usage(candidate, name)) for name in candidate.reserved.by_model if name not in models])
+        coming = math.fsum([_busy_slots(self.usage(candidate.record_of(each), each.model)) for each in candidate.unreported_loads()])
         return self._residents(candidate).busy_slots + coming
 
     def _residents(self, candidate: Candidate) -> Residents:
@@ -478,11 +474,12 @@ class EvictionCosts:
 
     def _count_residents(self, candidate: Candidate) -> Residents:
         victims: list[Victim] = []
-        surplus: list[tuple[float, str]] = []
+        surplus: list[tuple[float, Replica]] = []
         busy: list[float] = []
         queued, has_bounds = self.demand.queued_by_model, bool(self._fleet.bounded_models())
-        for name, status in candidate.state.models.items():
-            replica, model = candidate.replica(name), model_of(name)
+        for status in candidate.statuses:
+            name = status.replica
+            replica, model = candidate.record_of(name), status.name
             usage, size = self.usage(replica, model), status.size_bytes
             busy.append(0.0 if model in candidate.fetching else _busy_slots(usage))
             if status.is_pinned or not size:
@@ -509,10 +506,9 @@ class EvictionCosts:
         return -math.inf if since is None else since + self._tuning.residency_loads * self.estimates.disk_load_s(candidate, model)
 
 
-def _of_others(victims: Iterable[Victim], name: str) -> Iterable[Victim]:
+def _of_others(victims: Iterable[Victim], name: Replica) -> Iterable[Victim]:
     """Leave out the other replicas of a replica's own model, since it would only take their place."""
-    model = model_of(name)
-    return (each for each in victims if model_of(each.model) != model or each.model == name)
+    return (each for each in victims if each.replica.model != name.model or each.replica == name)
 
 
 def _busy_slots(usage: ModelUsage) -> float:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Container
 from typing import NamedTuple
 
 from roost.cluster.memory.pools import Holding
+from roost.cluster.replica import Replica
 from roost.cluster.values import value
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.placement.cost.turns import TaskHold
@@ -14,7 +15,7 @@ class Victim(NamedTuple):
 
     is_protected: bool  # in use, within its minimum residency, or needed for `min_copies`
     cost_per_byte: float
-    model: str
+    replica: Replica
     size_bytes: int
     cost_s: float
     evictable_in_s: float
@@ -28,7 +29,7 @@ class Residents:
     as_of: float
     victims: tuple[Victim, ...]  # the evictable models, in eviction order
     busy_slots: float  # mean concurrent requests, estimated from request rates
-    surplus: tuple[str, ...]  # idle models whose other replicas can carry their traffic, least used first
+    surplus: tuple[Replica, ...]  # idle models whose other replicas can carry their traffic, least used first
 
 
 class EvictionForecast(NamedTuple):

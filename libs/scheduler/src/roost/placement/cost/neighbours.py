@@ -6,54 +6,54 @@ A device is a GPU, or a machine's CPU, which several workers may share. A model 
 from collections.abc import Set as AbstractSet
 
 from roost.cluster.memory.pools import Footprint
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 
 
-def running_beside(fleet: Fleet, candidate: Candidate, model: str, wanted: Footprint | None) -> float:
-    """Count the requests, running or about to, on the device that the model has on a worker. If it is not there, it would take `wanted`."""
-    state = candidate.state
-    status = state.models.get(model)
-    if status is not None and len(state.models) == 1 and not state.shared_ram_id:
-        return candidate.outstanding
+def running_beside(fleet: Fleet, worker: Candidate, replica: Replica, wanted: Footprint | None) -> float:
+    """Count the requests, running or about to, on the device that a replica has on a worker. If it is not there, it would take `wanted`."""
+    status = worker.status_of(replica)
+    if status is not None and len(worker.statuses) == 1 and not worker.state.shared_ram_id:
+        return worker.outstanding
     footprint = wanted if status is None or status.footprint is None else status.footprint
-    if fleet.is_external(model):
-        return requests_for(candidate, model)
+    if fleet.is_external(replica.model):
+        return _count(worker, {replica: 1.0})
     is_on_cpu = footprint is None or not footprint.gpus
-    workers = fleet.sharing_ram_with(candidate) if is_on_cpu else (candidate,)
-    return sum([_count(each, _shares(fleet, each, model, footprint)) for each in workers if each.outstanding])
+    workers = fleet.sharing_ram_with(worker) if is_on_cpu else (worker,)
+    return sum([_count(each, _shares(fleet, each, replica, footprint)) for each in workers if each.outstanding])
 
 
-def requests_if_alone(worker: Candidate, name: str) -> int:
+def requests_if_alone(worker: Candidate, replica: Replica) -> int:
     """Return the result of `running_beside` quickly for a replica that has its GPUs to itself, and -1 for any other."""
-    models, reserved = worker.state.models, worker.reserved.by_model
-    if len(worker.unpinned_pools) <= 2 or name not in _unshared(worker) or not reserved.keys() <= models.keys():
+    if len(worker.unpinned_pools) <= 2 or replica not in _unshared(worker) or worker.unreported_loads():
         return -1
-    status = models[name]
-    return status.in_flight + status.queued + reserved.get(name, 0)
+    status = worker.status_of(replica)
+    return -1 if status is None else status.in_flight + status.queued + worker.reserved.count_for(replica)
 
 
-def _unshared(worker: Candidate) -> AbstractSet[str]:
+def _unshared(worker: Candidate) -> AbstractSet[Replica]:
     """Return the replicas that have their GPUs to themselves, if the report has each one's requests. Gossip does not."""
     if worker.unshared is not None:
         return worker.unshared
     state = worker.state
-    first_user: dict[int, str] = {}
-    shared: set[str] = set()
+    first_user: dict[int, Replica] = {}
+    shared: set[Replica] = set()
     requests = 0
-    for name, status in state.models.items():
+    for status in worker.statuses:
+        replica = status.replica
         requests += status.in_flight + status.queued
         for card in () if status.footprint is None else status.footprint.cards:
-            if first_user.setdefault(card, name) is not name:
-                shared.update((name, first_user[card]))
+            if first_user.setdefault(card, replica) is not replica:
+                shared.update((replica, first_user[card]))
     is_exact = requests == state.busy_slots + state.queue_depth
     return worker.cache_unshared(set(first_user.values()) - shared if is_exact else set())
 
 
 def requests_for(candidate: Candidate, model: str) -> float:
     """Count a model's requests on a worker: running, queued or on their way."""
-    return _count(candidate, {model: 1.0})
+    return _count(candidate, {candidate.replica_of(model): 1.0})
 
 
 def shares_cores(fleet: Fleet, candidate: Candidate, model: str) -> bool:
@@ -63,14 +63,14 @@ def shares_cores(fleet: Fleet, candidate: Candidate, model: str) -> bool:
     return any(each is not candidate and each.has_or_loads(model) for each in fleet.sharing_ram_with(candidate))
 
 
-def _shares(fleet: Fleet, worker: Candidate, model: str, footprint: Footprint | None) -> dict[str, float]:
-    """Return, for each of the worker's busy models, the chance that it is on the device."""
-    shares = {model: 1.0}
+def _shares(fleet: Fleet, worker: Candidate, replica: Replica, footprint: Footprint | None) -> dict[Replica, float]:
+    """Return, for each of the worker's busy replicas, the chance that it is on the device."""
+    shares = {replica: 1.0}
     gpus = max(1, len(worker.state.pools) - 1)
-    for name in {*worker.reserved.by_model, *[each.name for each in worker.state.models.values() if each.in_flight or each.queued]}:
-        if name != model and not fleet.is_external(name):
-            status = worker.state.models.get(name)
-            shares[name] = 1.0 if status is None else _overlap(footprint, status.footprint, gpus)
+    for other in {*worker.reserved.by_replica(), *[each.replica for each in worker.statuses if each.in_flight or each.queued]}:
+        if other != replica and not fleet.is_external(other.model):
+            status = worker.status_of(other)
+            shares[other] = 1.0 if status is None else _overlap(footprint, status.footprint, gpus)
     return shares
 
 
@@ -84,11 +84,11 @@ def _overlap(own: Footprint | None, other: Footprint | None, gpus: int) -> float
     return min(1.0, own.gpus * other.gpus / gpus)
 
 
-def _count(worker: Candidate, shares: dict[str, float]) -> float:
+def _count(worker: Candidate, shares: dict[Replica, float]) -> float:
     """Divide a worker's requests among its models, and add up `shares` of those. Gossip gives only their total, and the busy models."""
-    weights = {name: _weight(status) for name, status in worker.state.models.items() if status.in_flight or status.queued}
+    weights = {status.replica: _weight(status) for status in worker.statuses if status.in_flight or status.queued}
     reported = worker.state.busy_slots + worker.state.queue_depth
-    reserved = sum([count * shares.get(name, 0.0) for name, count in worker.reserved.by_model.items()])
+    reserved = sum([shares.get(each.replica, 0.0) for each in worker.reserved.open.values()])
     if not weights:
         return reported + reserved
     return reserved + reported * sum([weight * shares.get(name, 0.0) for name, weight in weights.items()]) / sum(weights.values())

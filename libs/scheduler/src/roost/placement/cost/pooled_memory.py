@@ -3,13 +3,13 @@
 The GPUs and the models to evict are chosen by the same code (`FreeMemory`) as on the worker.
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from itertools import islice
 from operator import itemgetter
 
 from roost.cluster.memory.card_choice import MAX_ABSENT, CardPreference, card_preference
 from roost.cluster.memory.pools import Footprint, FreeMemory, Holding
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica
 from roost.cluster.tracking.worker_memory import empty_memory, holding_of, unused_memory
 from roost.cluster.worker_state import CatalogueModel, ModelStatus, WorkerState
 from roost.placement.cost.memory import Victim
@@ -20,31 +20,31 @@ _BY_TIME = itemgetter(0)
 class ExpectedMemory:
     """The predicted host and GPU memory use of a worker, once its pending model loads and their evictions have finished."""
 
-    __slots__ = ("_models", "counted", "evicted", "free", "placed")
+    __slots__ = ("_held", "counted", "evicted", "free", "placed")
 
-    def __init__(self, state: WorkerState, *, has_waiting_loads: bool) -> None:
-        self._models = state.models
+    def __init__(self, state: WorkerState, statuses: Collection[ModelStatus], *, has_waiting_loads: bool) -> None:
+        self._held = {status.replica: holding_of(status) for status in statuses}
         # Models that are being evicted are not listed. Their memory is meant for the loads that wait.
-        self.free = _unlisted_as_free(state) if has_waiting_loads else unused_memory(state)
-        self.counted: set[str] = set()  # the models of all loads added so far
-        self.placed: dict[str, Holding] = {}  # the memory of those that fit
-        self.evicted: dict[str, Victim] = {}  # the models that they displace
+        self.free = _unlisted_as_free(state, statuses) if has_waiting_loads else unused_memory(state)
+        self.counted: set[Replica] = set()  # the models of all loads added so far
+        self.placed: dict[Replica, Holding] = {}  # the memory of those that fit
+        self.evicted: dict[Replica, Victim] = {}  # the models that they displace
 
-    def add_load(self, model: str, wanted: Holding, victims: Iterable[Victim]) -> None:
+    def add_load(self, replica: Replica, wanted: Holding, victims: Iterable[Victim]) -> None:
         """Update a worker's predicted memory use for a model that it is about to load.
 
         Models in `victims` are counted as evicted until the new model fits. If it cannot fit, the predicted use stays the same.
         """
-        self.counted.add(model)
+        self.counted.add(replica)
         offered: list[Victim] = []
         eviction = self.free.eviction_for(wanted, self._holdings(victims, offered))
         if eviction is None:
             return
         for at in eviction.victims:
             victim = offered[at]
-            self.free.give(self.placed.pop(victim.model) if victim.model in self.placed else holding_of(self._models[victim.model]))
-            self.evicted[victim.model] = victim
-        placed = self.placed[model] = wanted.on(eviction.cards)
+            self.free.give(self.placed.pop(victim.replica) if victim.replica in self.placed else self._held[victim.replica])
+            self.evicted[victim.replica] = victim
+        placed = self.placed[replica] = wanted.on(eviction.cards)
         self.free.give(placed, -1)
 
     def victims_for(self, wanted: Holding, victims: Iterable[Victim]) -> list[Victim] | None:
@@ -59,9 +59,9 @@ class ExpectedMemory:
         The matching models are appended to the output list `offered`, in the same order.
         """
         for victim in victims:
-            if victim.model not in self.evicted:
+            if victim.replica not in self.evicted:
                 offered.append(victim)
-                yield self.placed.get(victim.model) or holding_of(self._models[victim.model])
+                yield self.placed.get(victim.replica) or self._held[victim.replica]
 
 
 class HeldPools:
@@ -76,7 +76,8 @@ class HeldPools:
     def __init__(
         self,
         state: WorkerState,
-        holding_for: Callable[[str], Holding],
+        statuses: Collection[ModelStatus],
+        holding_for: Callable[[Replica], Holding],
         load_s: Callable[[ModelStatus], float],
         service_s: float,
         fetching: Container[str] = (),
@@ -85,23 +86,23 @@ class HeldPools:
         self._releases: list[tuple[float, Holding]] = []  # seconds after the report, soonest first
         self._start_s = 0.0  # when the last waiting load gets its memory
         self._awaited: tuple[int, ...] = ()  # the GPUs whose memory those loads wait for
-        waiting: list[tuple[float, str]] = []
+        waiting: list[tuple[float, Replica]] = []
         listed = 0
-        for status in state.models.values():
+        for status in statuses:
             listed += status.size_bytes
             is_ready, is_busy = status.is_ready, status.in_flight or status.queued
             if (is_ready and not is_busy and not status.is_pinned) or status.name in fetching or status.gives_way:
                 continue
             left_s = (0.0 if is_ready else load_s(status)) + (service_s if is_busy else 0.0)
             if not is_ready and not status.size_bytes:
-                waiting.append((left_s, status.name))
+                waiting.append((left_s, status.replica))
                 continue
             held = holding_of(status)
             self._free.give(held, -1)
             if not status.is_pinned:
                 self._releases.append((left_s, held))
         if state.memory_used_bytes > listed:
-            for held in _unlisted(state):
+            for held in _unlisted(state, statuses):
                 self._free.give(held, -1)
                 self._releases.append((service_s, held))
         self._releases.sort(key=_BY_TIME)
@@ -135,30 +136,32 @@ class HeldPools:
         return max(self._start_s, until_s)
 
 
-def preference_of(state: WorkerState, catalogue: Mapping[str, CatalogueModel], sleepers: Iterable[str]) -> CardPreference:
-    """Return how a worker chooses among its GPUs. `state` lists each replica."""
-    placed = [(each.footprint.cards, each) for each in state.models.values() if each.footprint is not None]
+def preference_of(
+    state: WorkerState, statuses: Collection[ModelStatus], catalogue: Mapping[str, CatalogueModel], sleepers: Iterable[Replica]
+) -> CardPreference:
+    """Return how a worker chooses among its GPUs."""
+    placed = [(each.footprint.cards, each) for each in statuses if each.footprint is not None]
     running = [(cards, max(each.in_flight + each.queued + each.background, not each.is_ready)) for cards, each in placed]
-    held = set(map(model_of, (*state.models, *sleepers)))
+    held = {each.name for each in statuses} | {each.model for each in sleepers}
     listed = islice(catalogue.values(), MAX_ABSENT)
     absent = [each.footprint.gpu_sizes for each in listed if each.footprint is not None and each.name not in held and not each.base]
     return card_preference([pool.capacity_bytes for pool in state.pools[1:]], running, absent)
 
 
-def _unlisted_as_free(state: WorkerState) -> FreeMemory:
+def _unlisted_as_free(state: WorkerState, statuses: Iterable[ModelStatus]) -> FreeMemory:
     """Return the memory that a worker will have free once it finishes unloading models.
 
     Only the models listed in its report count as using memory, because a model that is unloading is no longer listed.
     """
     free = empty_memory(state)
-    for status in state.models.values():
+    for status in statuses:
         free.give(holding_of(status), -1)
     return free
 
 
-def _unlisted(state: WorkerState) -> list[Holding]:
+def _unlisted(state: WorkerState, statuses: Iterable[ModelStatus]) -> list[Holding]:
     """Return the host memory, and the memory on each GPU, that is still used by models that the worker is unloading."""
-    later, now = _unlisted_as_free(state), unused_memory(state)
+    later, now = _unlisted_as_free(state, statuses), unused_memory(state)
     shares = [Holding(later.total - now.total, Footprint(0, 0, max(0, later.host - now.host)))]
     for card, free_bytes in enumerate(later.cards):
         if free_bytes > now.cards[card]:

@@ -4,7 +4,7 @@ from typing import Final
 
 from roost.cluster.prefix import BLOCK_BYTES, TextBytes
 from roost.cluster.work import NO_WORK, ModelWork, ServerSpeeds, TypicalRequest
-from roost.cluster.worker_state import ModelStatus, WorkerState
+from roost.cluster.worker_state import ModelStatus
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.cost.neighbours import requests_if_alone, running_beside
@@ -79,7 +79,7 @@ class Prospects:
         sharers = 0 if caches is None else caches.match.branches
         is_resident = caches is not None and caches.has_last_turn(candidate.place)
         running = queued_share(work) * self._running_beside(candidate, model)
-        if is_resident and candidate.outstanding == 1 and work.conversations <= 1 and len(candidate.state.models) == 1:
+        if is_resident and candidate.outstanding == 1 and work.conversations <= 1 and len(candidate.statuses) == 1:
             running = max(0.0, running - 1.0)  # that is its own last turn, whose end has yet to be reported
             work = work._replace(prefill_s=0.0, batch_tokens=0)
         return Prospect(
@@ -122,16 +122,16 @@ class Prospects:
         return max(request.prompt_tokens, self.prompt_tokens(request) + answer_tokens)
 
     def _running_beside(self, candidate: Candidate, model: str) -> float:
-        if candidate.number > 1:
-            candidate, model = candidate.host, candidate.name_of(model)
-        if not (candidate.outstanding or candidate.state.shared_ram_id):
+        host = candidate.host
+        if not (host.outstanding or host.state.shared_ram_id):
             return 0.0
-        if (alone := requests_if_alone(candidate, model)) >= 0:
+        replica = candidate.replica_of(model)
+        if (alone := requests_if_alone(host, replica)) >= 0:
             return alone
         status = candidate.state.models.get(model)
         is_placed = status is not None and status.footprint is not None
-        wanted = self._eviction.likely_footprint(candidate, model) if candidate.state.pools and not is_placed else None
-        return running_beside(self._fleet, candidate, model, wanted)
+        wanted = self._eviction.likely_footprint(candidate, model) if host.state.pools and not is_placed else None
+        return running_beside(self._fleet, host, replica, wanted)
 
 
 def _work_on(candidate: Candidate, model: str, speeds: ServerSpeeds, prompt_tokens: float, now: float) -> ModelWork:
@@ -145,9 +145,9 @@ def _work_on(candidate: Candidate, model: str, speeds: ServerSpeeds, prompt_toke
         return work if not work.prefill_s else work._replace(prefill_s=0.0)
     prefill_s = max(0.0, work.prefill_s - candidate.entry.age_s(now)) if work.prefill_s else 0.0
     batch_tokens = float(work.batch_tokens)
-    if status is not None and not batch_tokens:  # gossip and older workers give only the number of requests
+    if status is not None and not batch_tokens:  # gossip gives only the number of requests
         mean_tokens = work.conversation_tokens / work.conversations if work.conversations else prompt_tokens
-        batch_tokens = _running(candidate.state, status, work) * mean_tokens
+        batch_tokens = _running(candidate, status, work) * mean_tokens
     if status is not None and status.queued and model not in candidate.ready:  # they are taken to be like this one
         prefill_s += status.queued * speeds.prefill_s(0.0, prompt_tokens)
         batch_tokens += status.queued * prompt_tokens
@@ -166,8 +166,9 @@ def _work_on(candidate: Candidate, model: str, speeds: ServerSpeeds, prompt_toke
     )
 
 
-def _running(state: WorkerState, status: ModelStatus, work: ModelWork) -> float:
+def _running(candidate: Candidate, status: ModelStatus, work: ModelWork) -> float:
     """Estimate how many of a worker's running requests are one model's. Gossip says only whether it has any."""
-    if len(state.models) == 1:
+    state = candidate.state
+    if len(candidate.statuses) == 1:
         return state.busy_slots
     return min(state.busy_slots, max(status.in_flight, work.conversations)) if status.in_flight else 0.0

@@ -8,6 +8,7 @@ import math
 from collections.abc import Iterable, Mapping
 
 from roost.cluster.catalogue import MAX_MODELS
+from roost.cluster.replica import ModelOrReplica
 from roost.cluster.worker_state import ENOUGH_SAMPLES, ModelTiming
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 
@@ -36,7 +37,9 @@ class ServiceTimes:
         mean_s = self.by_model.get(model)
         return self._padded_mean(mean_s, self.undersampled[model]) if mean_s and model in self.undersampled else mean_s
 
-    def learn(self, models: Iterable[str], before: Mapping[str, ModelTiming], after: Mapping[str, ModelTiming]) -> None:
+    def learn(
+        self, models: Iterable[str], before: Mapping[ModelOrReplica, ModelTiming], after: Mapping[ModelOrReplica, ModelTiming]
+    ) -> None:
         """Update the mean request duration of each of `models` from a worker's new report.
 
         The worker's timings in `after` replace those in `before`. `after` is empty if the worker left the cluster.

@@ -48,7 +48,7 @@ class SharedRamCosts:
         """
         missing_bytes = self._estimates.holding(candidate, model).host_bytes - self.free_bytes(candidate)
         workers = self._fleet.sharing_ram_with(candidate)
-        found = [SharedVictim(owner, victim) for owner in workers for victim in victims_on(owner) if victim.model != model]
+        found = [SharedVictim(owner, victim) for owner in workers for victim in victims_on(owner) if victim.replica.model != model]
         found.sort(key=lambda each: (each.victim.is_protected, each.victim.evictable_in_s > 0, each.victim.cost_per_byte))
         eviction = FreeMemory(0, 0, []).eviction_for(Holding(missing_bytes), [Holding(self._ram_bytes(each)) for each in found])
         return None if eviction is None else [found[at] for at in eviction.victims]
@@ -61,14 +61,13 @@ class SharedRamCosts:
         return has_replica and self.lacks_ram(candidate, model)
 
     def _pending_bytes(self, worker: Candidate) -> int:
-        models = worker.state.models
-        waiting = [name for name, status in models.items() if not status.size_bytes and self._estimates.needs_memory_soon(worker, name)]
-        assigned = [name for name in worker.reserved.by_model if name not in models]
-        return sum([self._estimates.holding(worker, name).host_bytes for name in waiting + assigned])
+        estimates = self._estimates
+        waiting = [each.replica for each in worker.statuses if not each.size_bytes and estimates.needs_memory_soon(worker, each.name)]
+        return sum([estimates.holding_for(worker, replica).host_bytes for replica in waiting + worker.unreported_loads()])
 
     def _ram_bytes(self, each: SharedVictim) -> int:
-        status = each.owner.state.models.get(each.victim.model)
-        holding = self._estimates.holding(each.owner, each.victim.model) if status is None else holding_of(status)
+        status = each.owner.status_of(each.victim.replica)
+        holding = self._estimates.holding_for(each.owner, each.victim.replica) if status is None else holding_of(status)
         return holding.host_bytes
 
 

@@ -9,8 +9,8 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.prefix import USUAL_TOKEN_SIZE, TokenSize
+from roost.cluster.replica import ModelOrReplica, model_of
 from roost.cluster.work import (
     DECODE_DOUBLING_TOKENS,
     MAX_COUNTED_REQUESTS,
@@ -63,7 +63,7 @@ class Workloads:
         token_s, step_s = tuning.default_token_s, tuning.default_step_s
         self._default = ServerSpeeds(token_s, token_s / PREFILL_DOUBLING_TOKENS, step_s, step_s / DECODE_DOUBLING_TOKENS)
 
-    def learn(self, models: Iterable[str], before: WorkerState | None, after: WorkerState | None) -> None:
+    def learn(self, models: Iterable[ModelOrReplica], before: WorkerState | None, after: WorkerState | None) -> None:
         """Replace a worker's measurements of `models` in `before` by those in `after`. None stands for a worker that is not there."""
         for name in models:
             model = model_of(name)
@@ -73,7 +73,7 @@ class Workloads:
                 self._speeds.pop((model, False), None)
                 self._update_typical(model)
 
-    def _count(self, name: str, state: WorkerState | None, sign: int) -> bool:
+    def _count(self, name: ModelOrReplica, state: WorkerState | None, sign: int) -> bool:
         timing = None if state is None else state.timings.get(name)
         if state is None or timing is None or timing.typical is None:
             return False

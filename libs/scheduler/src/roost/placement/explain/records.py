@@ -11,8 +11,8 @@ from itertools import islice, repeat
 
 from roost.cluster.conversations import NO_CONVERSATIONS
 from roost.cluster.errors import RoostError
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.replica import Replica
 from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, PromptCacheUse
@@ -209,8 +209,8 @@ def capture_considered(
 
 def _ready_siblings(host: Candidate, model: str) -> list[Candidate]:
     """Return the model's ready replicas on one worker. The policy prices none of the others if the first is idle."""
-    names = [name for name, status in host.state.models.items() if status.is_ready and model_of(name) == model]
-    return [host.replica(name) for name in names[:MAX_CONSIDERED]]
+    ready = [status for status in host.statuses if status.is_ready and status.name == model]
+    return [host.record_of(status.replica) for status in ready[:MAX_CONSIDERED]]
 
 
 def _considered(candidate: Candidate, model: str, cost: Cost | None, tier: str) -> Considered:
@@ -218,7 +218,7 @@ def _considered(candidate: Candidate, model: str, cost: Cost | None, tier: str) 
     if candidate.number == 1 and model not in candidate.replicated:
         return Considered(_kept(entry), reserved.count, reserved.by_model.get(model, 0), cost, tier)
     if candidate.number == 1:
-        entry = replica_entry(entry, candidate.state, model, model)
+        entry = replica_entry(entry, candidate.state, Replica(model))
     count = reserved.by_model.get(model, 0)
     return Considered(_kept(entry), count, count, cost, tier, candidate.number)
 

@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica
 from roost.placement.cost.memory import Victim
 from roost.placement.plans.destinations import load_destination, slots_elsewhere
 from roost.placement.plans.migration import MAX_WORKERS_CHECKED
@@ -52,23 +52,26 @@ class Defragment(Plan):
         eviction = self._context.eviction
         if candidate.has_or_loads(model):
             return _DefragmentOption(0, ())
-        moves: dict[str, PlannedAction] = {}
+        moves: dict[Replica, tuple[PlannedAction, int]] = {}
         evicted = eviction.victims_for(candidate, model, self._movable(candidate, eviction.victims(candidate), model, moves))
         if evicted is None:
             return None
-        moving = [candidate.state.models[each.model] for each in evicted if each.model in moves]
-        steps = tuple([moves[status.name] for status in moving])
+        moving = [moves[each.replica] for each in evicted if each.replica in moves]
+        steps = tuple([step for step, _ in moving])
         loads = tuple(step for step in steps if isinstance(step, PlannedLoad))
-        running = sum([status.in_flight + status.queued for status in moving])
+        running = sum([requests for _, requests in moving])
         return _DefragmentOption(running, loads or steps)  # migrate only once every destination is ready
 
-    def _movable(self, candidate: Candidate, victims: Iterable[Victim], wanted: str, moves: dict[str, PlannedAction]) -> Iterator[Victim]:
-        """Yield the models that could leave the worker: those that are idle, or whose requests can migrate. Record the steps in `moves`."""
+    def _movable(
+        self, candidate: Candidate, victims: Iterable[Victim], wanted: str, moves: dict[Replica, tuple[PlannedAction, int]]
+    ) -> Iterator[Victim]:
+        """Yield the models that could leave the worker: idle ones, and those whose requests can migrate. Record their steps in `moves`."""
         for victim in victims:
-            status = candidate.state.models[victim.model]
+            record, model = candidate.record_of(victim.replica), victim.replica.model
+            status = record.state.models[model]
             if running := status.in_flight + status.queued:
-                if (step := self._move_off(candidate, victim.model, running, wanted)) is not None:
-                    moves[victim.model] = step
+                if (step := self._move_off(record, model, running, wanted)) is not None:
+                    moves[victim.replica] = step, running
                     yield victim
             elif not victim.is_protected:  # past its minimum residency
                 yield victim
@@ -84,8 +87,8 @@ class Defragment(Plan):
         service_s = context.eviction.estimates.model_service_s(candidate, model)
         if slots_elsewhere(context, model, excluding=node_id) >= running:
             is_worthwhile = service_s >= self._tuning.migration_margin * self._tuning.migration_pause_s
-            return PlannedMigration(node_id, model, f"frees memory for {wanted}") if is_worthwhile else None
-        if model != model_of(model):  # the model's other replicas lack the slots, and will get another if they need it
+            return PlannedMigration(candidate.place, model, f"frees memory for {wanted}") if is_worthwhile else None
+        if candidate.number > 1:  # the model's other replicas lack the slots, and will get another if they need it
             return None
         move_s = context.eviction.estimates.full_load_s(candidate, model) + self._tuning.migration_pause_s
         target = load_destination(context, model, running, excluding=node_id) if service_s >= self._tuning.migration_margin * move_s else ""

@@ -1,13 +1,11 @@
 """Find destinations for migrating a model's requests: workers that have it ready, or can load it at no eviction cost."""
 
-from roost.cluster.models.replica_names import model_of
 from roost.placement.plans.plan import PlanContext
 from roost.placement.state.candidate import Candidate
 
 
 def slots_elsewhere(context: PlanContext, model: str, excluding: str = "") -> int:
     """Count the free slots for the model on all workers that have it ready, except `excluding` and those that have lost their GPU."""
-    model = model_of(model)
     return _free_slots(context, model, [each for each in context.fleet.ready_on(model).values() if each.node_id != excluding])
 
 

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
+from roost.cluster.replica import Replica
 from roost.placement.cost.memory import Victim
 from roost.placement.decision import Move
 from roost.placement.plans.plan import Plan, PlanContext
@@ -90,29 +91,30 @@ class Migration(Plan):
         costs = self._costs
         if _is_within(self._worker_moved_at, candidate.node_id, self._tuning.migration_worker_cooldown_s, now):
             return None
-        moves_by_model: dict[str, list[Move]] = {}
+        moves_by_replica: dict[Replica, list[Move]] = {}
         moves: list[Move] = []
         others_s = 0.0
-        for victim in costs.eviction.victims_for(candidate, model, self._movable(candidate, moves_by_model, now)) or ():
-            model_moves = moves_by_model.get(victim.model, [])
+        for victim in costs.eviction.victims_for(candidate, model, self._movable(candidate, moves_by_replica, now)) or ():
+            model_moves = moves_by_replica.get(victim.replica, [])
             moves += model_moves
-            pause_s = self._tuning.migration_pause_s + self._tuning.prefill_share * costs.estimates.model_service_s(candidate, victim.model)
+            service_s = costs.estimates.model_service_s(candidate, victim.replica.model)
+            pause_s = self._tuning.migration_pause_s + self._tuning.prefill_share * service_s
             others_s += victim.cost_s + sum([move.requests for move in model_moves]) * pause_s
         return _MigrationOption(tuple(moves), others_s) if moves else None
 
-    def _movable(self, candidate: Candidate, moves_by_model: dict[str, list[Move]], now: float) -> Iterator[Victim]:
+    def _movable(self, candidate: Candidate, moves_by_replica: dict[Replica, list[Move]], now: float) -> Iterator[Victim]:
         """Yield the worker's models that can be evicted now: idle ones, and those whose requests can migrate to other workers.
 
-        The migrations that each model needs are stored in `moves_by_model`.
+        The migrations that each model needs are stored in `moves_by_replica`.
         """
         promised: Counter[str] = Counter()  # slots already assigned to an earlier model
         for victim in self._costs.eviction.victims(candidate):
-            status = candidate.state.models[victim.model]
-            if victim.model in candidate.reserved.by_model or not status.is_ready:
+            status = candidate.status_of(victim.replica)
+            if status is None or candidate.reserved.count_for(victim.replica) or not status.is_ready:
                 continue  # it has requests about to arrive, or is still loading
             if running := status.in_flight + status.queued:
-                if moves := self._moves(candidate, victim.model, running, promised, now):
-                    moves_by_model[victim.model] = moves
+                if status.number == 1 and (moves := self._moves(candidate, status.name, running, promised, now)):
+                    moves_by_replica[victim.replica] = moves
                     promised.update({move.to: move.requests for move in moves})
                     yield victim
             elif not victim.is_protected:  # past its minimum residency

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
+from roost.cluster.replica import Replica
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.forecast.forecaster import Forecaster
@@ -21,12 +22,12 @@ class PlannedLoad(NamedTuple):
     node_id: str
     model: str
     why: str = ""
-    in_place_of: tuple[str, ...] = ()
+    in_place_of: tuple[Replica, ...] = ()
     evicts_no_other: bool = False
 
 
 class PlannedMigration(NamedTuple):
-    """A proposal to migrate a model's running streams off a worker and evict the model. `why` is the reason shown to operators."""
+    """A proposal to migrate a model's running streams off a worker and evict the model. The fields are as for a load."""
 
     node_id: str
     model: str

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator
 from itertools import islice
 
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica
 from roost.placement.plans.migration import MAX_WORKERS_CHECKED
 from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedLoad, PlannedMigration
 from roost.placement.state.candidate import Candidate
@@ -35,7 +35,7 @@ class Prewarm(Plan):
                 candidate
                 for group in fleet.groups_for(model)
                 for candidate in group.members
-                if candidate.node_id not in taken and not candidate.loading and not candidate.reserved.by_model.keys() - candidate.ready
+                if candidate.node_id not in taken and not candidate.is_loading and not candidate.unreported_loads()
             ]
             targets = [candidate for candidate in idle if costs.eviction.fits_without_eviction(candidate, model)]
             if targets:
@@ -45,24 +45,26 @@ class Prewarm(Plan):
                 continue
             for candidate in idle[:MAX_WORKERS_CHECKED]:
                 evicted = self._unlikely_victim(candidate, model, now, until)
-                if evicted:
+                if evicted is not None:
                     taken.add(candidate.node_id)
-                    yield PlannedMigration(candidate.node_id, evicted, f"{model} is more likely to be requested soon")
+                    yield PlannedMigration(
+                        candidate.record_of(evicted).place, evicted.model, f"{model} is more likely to be requested soon"
+                    )
                     break
 
-    def _unlikely_victim(self, candidate: Candidate, model: str, now: float, until: float) -> str:
-        """Return an idle model to evict from the worker so that `model` fits, or "". It must be much less likely to get a request."""
+    def _unlikely_victim(self, candidate: Candidate, model: str, now: float, until: float) -> Replica | None:
+        """Return an idle replica to evict from the worker so that `model` fits, or None. It must be much less likely to get a request."""
         _, costs, forecaster = self._context
         most = forecaster.request_probability(model, now, until) / self._tuning.prewarm_likelihood_ratio
         probabilities = [
-            (forecaster.request_probability(model_of(victim.model), now, until), victim.model)
+            (forecaster.request_probability(victim.replica.model, now, until), victim.replica)
             for victim in costs.eviction.victims(candidate)
             if not victim.is_protected
-            and victim.model not in candidate.reserved.by_model
+            and not candidate.reserved.count_for(victim.replica)
             and costs.eviction.victims_for(candidate, model, (victim,)) is not None
         ]
-        probability, evicted = min(probabilities, default=(1.0, ""))
-        return evicted if probability <= most else ""
+        probability, evicted = min(probabilities, default=(1.0, None))
+        return evicted if probability <= most else None
 
 
 class Release(Plan):

@@ -9,6 +9,7 @@ again soon, or if short requests would have freed the slots as fast.
 
 from collections.abc import Collection, Iterator
 
+from roost.cluster.worker_state import ModelStatus
 from roost.placement.plans.destinations import slots_elsewhere
 from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedMigration
 from roost.placement.state.candidate import Candidate
@@ -25,25 +26,20 @@ class Rebalance(Plan):
         candidate = max(self._context.fleet.candidates(), key=lambda each: (each.state.queue_depth, each.node_id), default=None)
         if candidate is None or not (waiting := candidate.state.queue_depth):
             return
-        movable = [(running, model) for model, running in _in_use(candidate) if self._is_worth_it(candidate, model, running, waiting)]
+        in_use = [status for status in candidate.statuses if status.is_ready and status.in_flight]
+        movable = [(each.in_flight + each.queued, each.replica) for each in in_use if self._is_worth_it(candidate, each, waiting)]
         if movable:
-            running, model = max(movable)
+            running, replica = max(movable)
             why = f"{waiting} requests are queued there, and other workers have free slots for its {running} requests"
-            yield PlannedMigration(candidate.node_id, model, why)
+            yield PlannedMigration(candidate.record_of(replica).place, replica.model, why)
 
-    def _is_worth_it(self, candidate: Candidate, model: str, running: int, waiting: int) -> bool:
-        status, context = candidate.state.models[model], self._context
+    def _is_worth_it(self, candidate: Candidate, status: ModelStatus, waiting: int) -> bool:
+        context, model, running = self._context, status.name, status.in_flight + status.queued
         others_wait = waiting - status.queued
-        if others_wait <= 0 or model in candidate.reserved.by_model:  # the model's own queue can use the slots elsewhere
+        if others_wait <= 0 or candidate.reserved.count_for(status.replica):  # the model's own queue can use the slots elsewhere
             return False
         if slots_elsewhere(context, model, excluding=candidate.node_id) < running:
             return False
         service_s = context.costs.estimates.model_service_s(candidate, model)
         gained_s = min(others_wait, status.in_flight) * self._tuning.remaining_share * service_s
         return gained_s >= self._tuning.migration_margin * running * self._tuning.migration_pause_s
-
-
-def _in_use(candidate: Candidate) -> Iterator[tuple[str, int]]:
-    for status in candidate.state.models.values():
-        if status.is_ready and status.in_flight:
-            yield status.name, status.in_flight + status.queued

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator
 
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica
 from roost.placement.plans.destinations import slots_beside
 from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedLoad, PlannedMigration
 from roost.placement.state.candidate import Candidate
@@ -57,19 +57,19 @@ class EnforceReplicaBounds(Plan):
             if victims is not None and forecast.memory_s <= 0:
                 is_unwell = model in candidate.state.failing or fleet.lacks_gpu(candidate.node_id, model)
                 is_short = candidate.node_id in fleet.contexts.of(model).shorter
-                siblings = len(candidate.host.sibling_cards(candidate.name_of(model)))
+                siblings = len(candidate.host.sibling_cards(candidate.replica_of(model)))
                 rank = is_unwell, bool(victims), siblings, forecast.eviction_s, is_short, eviction.utilization(candidate), candidate.node_id
                 options.append((rank, PlannedLoad(candidate.place, model, why, victims)))
         return min(options)[1] if options else None
 
-    def _victims(self, candidate: Candidate, model: str) -> tuple[str, ...] | None:
+    def _victims(self, candidate: Candidate, model: str) -> tuple[Replica, ...] | None:
         """Return the models that a load on this worker would evict, or None if they are needed for their own minimums."""
         eviction = self._context.eviction
         if eviction.fits_without_eviction(candidate, model):
             return ()
-        allowed = [each for each in eviction.victims(candidate) if self._may_lose(candidate.host, model_of(each.model))]
+        allowed = [each for each in eviction.victims(candidate) if self._may_lose(candidate.host, each.replica.model)]
         victims = eviction.victims_for(candidate, model, allowed)
-        return None if victims is None else tuple([each.model for each in victims])
+        return None if victims is None else tuple([each.replica for each in victims])
 
     def _may_lose(self, candidate: Candidate, model: str) -> bool:
         """Return whether a model has a replica beyond its minimum, or free memory on another machine to go to."""

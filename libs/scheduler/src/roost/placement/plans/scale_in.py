@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator
 
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica
 from roost.placement.autoscaling import WorkersWanted
 from roost.placement.plans.destinations import load_destination, slots_elsewhere
 from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedLoad, PlannedMigration
@@ -66,17 +66,17 @@ class ScaleIn(Plan):
         # Ties go to the last name, which Kubernetes stops first.
         least = max(fleet.candidates(), key=lambda each: (-each.outstanding, each.node_id))
         why = f"{wanted} of {len(fleet)} workers are enough, and this one is the least busy"
-        yield from (PlannedMigration(least.node_id, model, why) for model in self._models_to_move(least))
+        yield from (PlannedMigration(least.record_of(each).place, each.model, why) for each in self._models_to_move(least))
 
-    def _models_to_move(self, candidate: Candidate) -> list[str]:
+    def _models_to_move(self, candidate: Candidate) -> list[Replica]:
         """Return the models to move off this surplus worker: those with replicas elsewhere. Empty if any of its requests could not move."""
         models, promised = [], 0
-        for status in candidate.state.models.values():
+        for status in candidate.statuses:
             running = status.in_flight + status.queued
-            replicas = self._context.fleet.ready_on(model_of(status.name)).values()
+            replicas = self._context.fleet.ready_on(status.name).values()
             if running and not (status.is_ready and slots_elsewhere(self._context, status.name, candidate.node_id) - promised >= running):
                 return []
             if status.is_ready and any(each.node_id != candidate.node_id for each in replicas):
-                models.append(status.name)
+                models.append(status.replica)
                 promised += running
-        return [] if candidate.reserved.by_model else models
+        return [] if candidate.reserved.count else models

@@ -16,8 +16,8 @@ from collections.abc import Iterable, Mapping, Sequence, Sized
 from itertools import chain
 from typing import Final
 
-from roost.cluster.models.replica_names import model_of, worker_of
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.replica import Replica, worker_of
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome, ModelStatus
 from roost.placement.cost.memory import Victim
@@ -58,9 +58,9 @@ class IdleCapacity:
         self._queues = queues
         self._queued = queued
         self._confirm_s = confirm_s
-        self._unconfirmed: dict[str, dict[str, tuple[str, float]]] = {}  # by worker and decision id: the model and the time
+        self._unconfirmed: dict[str, dict[str, tuple[Replica, float]]] = {}  # by worker and decision id: the replica and the time
         self._busy_at: dict[str, float] = {}  # when each model last had background work
-        self._seen: dict[str, tuple[list[tuple[str, bool, bool]], tuple[object, ...]]] = {}  # by worker; see `has_changed`
+        self._seen: dict[str, tuple[list[tuple[Replica, bool, bool]], tuple[object, ...]]] = {}  # by worker; see `has_changed`
 
     def reset(self) -> None:
         """Forget everything, as for a snapshot."""
@@ -73,18 +73,16 @@ class IdleCapacity:
     def has_changed(self, worker: Candidate, now: float) -> bool:
         """Return whether the worker may be able to load another model than at the last call."""
         state = worker.state
-        idle = [
-            (name, each.background > 0, each.is_ready) for name, each in state.models.items() if not self._is_protected(worker, each, now)
-        ]
+        idle = [(each.replica, each.background > 0, each.is_ready) for each in worker.statuses if not self._is_protected(worker, each, now)]
         is_busy = self._is_loading(worker, now), worker.queue_depth > worker.awaiting_fetch, bool(worker.fetching)
         seen = idle, (worker.group, state.memory_used_bytes, state.failing, *is_busy)
         before = self._seen.get(worker.node_id)
         if before == seen:
             return False
         self._seen[worker.node_id] = seen
-        for name, had_work, _ in [] if before is None else before[0]:
+        for replica, had_work, _ in [] if before is None else before[0]:
             if had_work:
-                self._busy_at[model_of(name)] = now
+                self._busy_at[replica.model] = now
         return True
 
     def eligible(self, request: PlacementRequest, now: float, only: Candidate | None = None) -> list[Candidate]:
@@ -143,26 +141,26 @@ class IdleCapacity:
         status = worker.state.models.get(model)
         return not status.queued if status is not None else worker.queue_depth <= worker.awaiting_fetch
 
-    def _unconfirmed_on(self, worker: Candidate, now: float) -> list[str]:
+    def _unconfirmed_on(self, worker: Candidate, now: float) -> list[Replica]:
         """Return the replica of each request that was given to the worker and is not in its reports yet."""
         sent = self._unconfirmed.get(worker.node_id, {})
         for decision_id in [name for name, (_, at) in sent.items() if at < now - self._confirm_s]:
             del sent[decision_id]
-        return [model for model, _ in sent.values()]
+        return [replica for replica, _ in sent.values()]
 
     def _holds(self, worker: Candidate, model: str) -> bool:
-        return model in worker.state.models or any(each == model for each, _ in self._unconfirmed.get(worker.node_id, {}).values())
+        return model in worker.state.models or any(each == Replica(model) for each, _ in self._unconfirmed.get(worker.node_id, {}).values())
 
     def has_replica(self, model: str, excluded: frozenset[str] = frozenset()) -> bool:
         fleet = self._placer.fleet
-        sent = (name for name, each in self._unconfirmed.items() if any(one == model for one, _ in each.values()))
+        sent = (name for name, each in self._unconfirmed.items() if any(one == Replica(model) for one, _ in each.values()))
         return any(worker_of(place) not in excluded for place in chain(fleet.ready_on(model), fleet.loading_on(model), sent))
 
     def _free_slots(self, worker: Candidate, model: str, now: float) -> int:
         """Count the slots that the model has left on the worker. Queued requests make it negative."""
         status, sent = worker.state.models.get(model), self._unconfirmed_on(worker, now)
         reported = 0 if status is None else status.in_flight + status.queued + status.background
-        free = worker.slots_for(model) - sent.count(worker.name_of(model)) - reported
+        free = worker.slots_for(model) - sent.count(worker.replica_of(model)) - reported
         return free if worker.state.preempts_background else min(free, worker.state.slots - worker.outstanding - len(sent))
 
     def _prefetch(self, worker: Candidate, model: str) -> int:
@@ -202,19 +200,18 @@ class IdleCapacity:
 
     def _is_loading(self, worker: Candidate, now: float) -> bool:
         """Return whether the worker's free memory is uncertain, because a load waits for some or is on its way."""
-        models = worker.state.models
-        if any(name not in models for name in (*self._unconfirmed_on(worker, now), *worker.reserved.by_model)):
+        if worker.unreported_loads() or any(worker.status_of(each) is None for each in self._unconfirmed_on(worker, now)):
             return True
-        return any(not models[name].size_bytes for name in worker.loading if name not in worker.fetching)
+        return any(not (each.is_ready or each.size_bytes or each.name in worker.fetching) for each in worker.statuses)
 
     def _victims(self, worker: Candidate, model: str, now: float, *, ignores_work: bool) -> int | None:
         """Count the models that the worker would evict for a background load, or return None if it may not evict enough."""
         eviction = self._placer.plan_context.costs.eviction
 
         def allowed_on(owner: Candidate) -> list[Victim]:
-            models = owner.state.models
-            unprotected = [each for each in eviction.victims(owner) if not self._is_protected(owner, models[each.model], now)]
-            return [each for each in unprotected if ignores_work or not self._has_work(owner, models[each.model], now)]
+            statuses = {each.replica: each for each in owner.host.statuses}
+            unprotected = [each for each in eviction.victims(owner) if not self._is_protected(owner, statuses[each.replica], now)]
+            return [each for each in unprotected if ignores_work or not self._has_work(owner, statuses[each.replica], now)]
 
         victims: Sized | None
         if eviction.shared_ram.lacks_ram(worker, model):
@@ -224,19 +221,19 @@ class IdleCapacity:
         return None if victims is None else len(victims)
 
     def _is_protected(self, worker: Candidate, status: ModelStatus, now: float) -> bool:
-        demand, name = self._placer.demand, model_of(status.name)
+        demand, name = self._placer.demand, status.name
         if status.is_protected or status.in_flight or status.queued or name in demand.queued_by_model:
             return True
         return self._placer.fleet.is_at_min_replicas(name) or (not worker.state.preempts_background and demand.is_recent(name, now))
 
     def _has_work(self, worker: Candidate, status: ModelStatus, now: float) -> bool:
         """Return whether a loaded model has background work on the worker, or may get more in a moment."""
-        name = model_of(status.name)
+        name = status.name
         self.is_unsettled = True
-        if status.background or status.name in self._unconfirmed_on(worker, now):
+        if status.background or status.replica in self._unconfirmed_on(worker, now):
             self._busy_at[name] = now
             return True
-        if self._owes_turn(worker.replica(status.name), name, now):
+        if self._owes_turn(worker.record_of(status.replica), name, now):
             return False
         linger_s = LINGER_LOADS * self._placer.estimates.disk_load_s(worker, name)
         lingers_until = self._busy_at.get(name, -math.inf) + linger_s
@@ -262,7 +259,7 @@ class IdleCapacity:
     def place(self, request: PlacementRequest, worker: Candidate, now: float) -> Decision:
         """Give a request to a worker, and count it there until a report confirms it."""
         decision = self._placer.place_background(request, worker, now)
-        self._unconfirmed.setdefault(worker.node_id, {})[decision.decision_id] = worker.name_of(request.model), now
+        self._unconfirmed.setdefault(worker.node_id, {})[decision.decision_id] = worker.replica_of(request.model), now
         return decision
 
     def confirm(self, node_id: str, outcomes: Iterable[DecisionOutcome] = (), made_before: float = -math.inf) -> None:

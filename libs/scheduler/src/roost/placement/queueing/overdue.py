@@ -7,7 +7,6 @@
 from collections.abc import Iterator
 from typing import Final
 
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.effects import RerouteEffect
 from roost.placement.placer import Placer
@@ -40,12 +39,12 @@ class OverdueWork:
             return
         self._checked_at[worker.node_id] = now
         self._placer.advance(now)
-        for status in list(worker.state.models.values()):
-            if status.overdue_s and (command := self._command_for(worker.replica(status.name), status, now)) is not None:
+        for status in list(worker.statuses):
+            if status.overdue_s and (command := self._command_for(worker.record_of(status.replica), status, now)) is not None:
                 yield command
 
     def _command_for(self, worker: Candidate, status: ModelStatus, now: float) -> PlannedLoad | RerouteEffect | None:
-        fleet, model = self._placer.fleet, model_of(status.name)
+        fleet, model = self._placer.fleet, status.name
         is_starting = not status.is_ready and status.size_bytes > 0
         is_needed = self._placer.demand.queued(model) or (fleet.is_at_min_replicas(model) and fleet.min_replicas(model))
         if not (status.queued or (is_starting and is_needed)):
@@ -57,13 +56,13 @@ class OverdueWork:
         return self._move_to(choice, worker, status, now)
 
     def _attempt_on_other_gpus(self, worker: Candidate, status: ModelStatus) -> PlannedLoad | None:
-        fleet, model = self._placer.fleet, model_of(status.name)
+        fleet, model = self._placer.fleet, status.name
         if fleet.has_ready(model) or not fleet.can_add_replica(model) or (sibling := fleet.loader_on(worker.host, model)) is None:
             return None
         return self._second_attempt(worker, status, sibling)
 
     def _move_to(self, choice: Choice, worker: Candidate, status: ModelStatus, now: float) -> PlannedLoad | RerouteEffect | None:
-        fleet, model = self._placer.fleet, model_of(status.name)
+        fleet, model = self._placer.fleet, status.name
         is_starting = not status.is_ready and status.size_bytes > 0
         other = choice.candidate
         if not (other.has_or_loads(model) or fleet.can_add_replica(model)):
@@ -79,7 +78,7 @@ class OverdueWork:
         return RerouteEffect(worker.node_id, worker.address_of(model), why, status.queued)
 
     def _second_attempt(self, worker: Candidate, status: ModelStatus, other: Candidate) -> PlannedLoad | None:
-        placer, model = self._placer, model_of(status.name)
+        placer, model = self._placer, status.name
         starts = [each for each in placer.fleet.loading_on(model).values() if each.state.models[model].size_bytes]
         if other.has_or_loads(model) or len(starts) >= MAX_ATTEMPTS:
             return None

@@ -14,7 +14,7 @@ gossip delay.
 import math
 from typing import NamedTuple
 
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.placement.effects import RerouteEffect
 from roost.placement.placer import Placer
@@ -35,7 +35,7 @@ class _Gain(NamedTuple):
     """
 
     seconds: float
-    model: str
+    replica: Replica
     requests: int
     to: str
 
@@ -52,7 +52,7 @@ class Rerouter:
         self._local_worker = local_worker
         self._next_poll_at = -math.inf
         self._acted_on: WorkerState | None = None
-        self._tried: dict[str, int] = {}  # each model's queued requests when it was last proposed
+        self._tried: dict[Replica, int] = {}  # each replica's queued requests when it was last proposed
 
     @property
     def has_queued_requests(self) -> bool:
@@ -67,45 +67,46 @@ class Rerouter:
             return None
         self._next_poll_at = now + POLL_INTERVAL_S
         self._placer.advance(now)
-        waiting = sorted((each for each in own.state.models.values() if each.queued), key=lambda each: (-each.queued, each.name))
+        waiting = sorted((each for each in own.statuses if each.queued), key=lambda each: (-each.queued, each.replica))
+        queued = {each.replica: each.queued for each in waiting}
         found = [self._gain(own, each, now) for each in waiting[:MAX_MODELS_CHECKED]]
         if without_memory := [each for each in waiting if not (each.is_ready or each.size_bytes or each.name in own.fetching)]:
             found.append(self._gain_of_load(own, max(without_memory, key=lambda each: each.ready_in_s), now))
         gains = [each for each in found if each is not None]
         # A request that is out of attempts stays, and must not hide the other models' requests.
-        untried = [each for each in gains if self._tried.get(each.model) != own.state.models[each.model].queued]
+        untried = [each for each in gains if self._tried.get(each.replica) != queued[each.replica]]
         best = max(untried or gains, default=None)
         if best is None:
             return None
         earlier = self._tried if untried else {}
-        self._tried = {each.model: earlier[each.model] for each in gains if each.model in earlier}
-        self._tried[best.model] = own.state.models[best.model].queued
+        self._tried = {each.replica: earlier[each.replica] for each in gains if each.replica in earlier}
+        self._tried[best.replica] = queued[best.replica]
         self._acted_on = own.state
         why = f"{best.to} is expected to serve it {best.seconds:.2f} s sooner"
-        return RerouteEffect(self._local_worker, own.replica(best.model).address_of(model_of(best.model)), why, best.requests)
+        return RerouteEffect(self._local_worker, own.record_of(best.replica).address_of(best.replica.model), why, best.requests)
 
     def _gain(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
         """Propose re-routing a model's queued requests from this scheduler's local worker, `own`. Return None if that saves no time."""
-        own, model = own.replica(status.name), model_of(status.name)
+        own, model = own.record_of(status.replica), status.name
         local_s = self._local_wait_s(own, model)
         if local_s <= self._tuning.reroute_pause_s:
             return None
         if free := free_sibling_slots(self._placer.fleet, own, model):
-            return _Gain(local_s, status.name, min(free, status.queued), "another replica here")
+            return _Gain(local_s, status.replica, min(free, status.queued), "another replica here")
         if (choice := self._choose_other_worker(model, now)) is None:
             return None
         other = choice.candidate
         if model not in other.ready:
             gained_s = local_s - self._tuning.reroute_load_margin * _idle_load_s(choice)
             is_for_slot = status.is_ready or status.queued > own.state.slots
-            return _Gain(gained_s, status.name, 1, other.node_id) if gained_s > 0 and is_for_slot else None
+            return _Gain(gained_s, status.replica, 1, other.node_id) if gained_s > 0 and is_for_slot else None
         free, ahead = other.free_slots_for(model), self._longer_queues(own, other, model)
         unpriced_s = 0.0 if free > 0 else math.inf
         remote_s = unpriced_s if choice.cost is None else choice.cost.start_s
         gained_s = local_s - self._tuning.reroute_pause_s - self._tuning.migration_margin * remote_s
         if gained_s <= 0 or (free <= ahead and other.entry.age_s(now) < self._tuning.reroute_stagger_s * ahead):
             return None
-        return _Gain(gained_s, status.name, max(1, min(free - ahead, status.queued)), other.node_id)
+        return _Gain(gained_s, status.replica, max(1, min(free - ahead, status.queued)), other.node_id)
 
     def _gain_of_load(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
         """Propose re-routing a model's queued requests when the local worker, `own`, is stuck waiting for memory to load that model.
@@ -114,11 +115,11 @@ class Rerouter:
         """
         if status.ready_in_s < self._tuning.reroute_stuck_loads * self._placer.estimates.full_load_s(own, status.name):
             return None
-        choice = self._choose_other_worker(model_of(status.name), now)
+        choice = self._choose_other_worker(status.name, now)
         if choice is None or choice.cost is None or choice.cost.memory_s:
             return None
         gained_s = status.ready_in_s - self._tuning.reroute_load_margin * choice.cost.start_s
-        return _Gain(gained_s, status.name, status.queued, choice.candidate.node_id) if gained_s > 0 else None
+        return _Gain(gained_s, status.replica, status.queued, choice.candidate.node_id) if gained_s > 0 else None
 
     def _choose_other_worker(self, model: str, now: float) -> Choice | None:
         """Return the worker that the routing policy would pick for a new request for the model, if the local worker were excluded."""

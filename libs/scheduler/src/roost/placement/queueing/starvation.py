@@ -66,8 +66,8 @@ class StarvationDeadlines:
         """Count the loaded models, and estimate from their mean size how many fit in the cluster."""
         self._as_of, self._loaded, self._model_capacity = now, set(), 0.0
         for candidate in self._fleet.candidates():
-            models, capacity = candidate.state.models, candidate.state.memory_capacity_bytes - candidate.unusable_bytes
-            used_bytes = sum(status.size_bytes for status in models.values())
+            models, capacity = candidate.statuses, candidate.state.memory_capacity_bytes - candidate.unusable_bytes
+            used_bytes = sum(status.size_bytes for status in models)
             own_capacity = max(1.0, len(models) * capacity / used_bytes if used_bytes and capacity else len(models))
             self._model_capacity += own_capacity * self._fleet.memory_share(candidate)
             self._loaded.update(candidate.ready)

@@ -6,6 +6,7 @@ Lines are delta-encoded, so the parser tracks each worker's last report, the cat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, cast
 
+from roost.cluster.replica import replicas_from_wire
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, WorkerState
 from roost.placement import inputs
@@ -169,7 +170,7 @@ class LineParser:
             self._policy,
             bool(fields.get("waited_for_load")),
             tuple(Move(model=model, requests=requests, to=to) for model, requests, to in moves),
-            tuple(cast("Iterable[str]", fields.get("spare_copies", ()))),
+            replicas_from_wire(cast("Iterable[str]", fields.get("spare_copies", ()))),
             fields.get("model", ""),
             bool(fields.get("has_fallback")),
             fields.get("cache_peer", ""),

@@ -7,6 +7,7 @@ from typing import Any, Final, cast
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.known_models import SharedCatalogue
+from roost.cluster.replica import ModelOrReplica, Replica, as_replica, from_wire_name
 from roost.cluster.tracking.worker_entry import ViewSnapshot, WorkerEntry
 from roost.placement.config import SchedulerConfig
 from roost.placement.cost.demand import DemandSnapshot
@@ -210,13 +211,7 @@ def _placer(fields: Fields) -> PlacerSnapshot:
     return PlacerSnapshot(
         cast("int", fields["decisions"]),
         number(fields["now"]),
-        tuple(
-            (
-                name,
-                Reservation(node_id=node_id, model=model, priority=priority, made_at=made_at, work=ReservedWork(*work) if work else None),
-            )
-            for name, node_id, model, priority, made_at, *work in cast("Rows", fields["reservations"])
-        ),
+        tuple(map(_reservation, cast("Rows", fields["reservations"]))),
         LearnedSnapshot(
             pairs_from_json(fields["service_time_s"]),
             pairs_from_json(fields["load_time_s"]),
@@ -227,10 +222,20 @@ def _placer(fields: Fields) -> PlacerSnapshot:
                 pairs_from_json(fields.get("demand_overlaps", ())),
             ),
         ),
-        tuple((name, pairs_from_json(rows)) for name, rows in cast("Sequence[tuple[str, object]]", fields["ready_since"])),
+        tuple((name, _ready_since(rows)) for name, rows in cast("Sequence[tuple[str, object]]", fields["ready_since"])),
         tuple(map(_backoff, cast("Rows", fields.get("bars", ())))),
         _shares(fields["shares"]) if "shares" in fields else EMPTY_SHARES,
     )
+
+
+def _reservation(row: Sequence[Any]) -> tuple[str, Reservation]:
+    name, node_id, replica_name, priority, made_at, *work = row
+    replica = as_replica(from_wire_name(replica_name))
+    return name, Reservation(node_id, replica.model, priority, made_at, ReservedWork(*work) if work else None, replica.number)
+
+
+def _ready_since(rows: object) -> tuple[tuple[Replica, float], ...]:
+    return tuple([(as_replica(from_wire_name(name)), at) for name, at in pairs_from_json(rows)])
 
 
 def _shares(row: object) -> SharesSnapshot:
@@ -238,6 +243,6 @@ def _shares(row: object) -> SharesSnapshot:
     return SharesSnapshot(virtual_time_s, tuple((name, usage_s, served_at) for name, usage_s, served_at in accounts))
 
 
-def _backoff(row: Sequence[Any]) -> tuple[str, str, ModelBackoff]:
+def _backoff(row: Sequence[Any]) -> tuple[ModelOrReplica, str, ModelBackoff]:
     model, node_id, *failing, until = row
-    return model, node_id, ModelBackoff(failing_from_json(failing), number(until))
+    return from_wire_name(model), node_id, ModelBackoff(failing_from_json(failing), number(until))

@@ -4,16 +4,17 @@ Frequent records are stored as arrays (rows). Every key and position is explicit
 Python fields cannot change the format. Add a new column at the end of its row, with a default for older files.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from operator import index
 from typing import Any, Final, cast
 
 from roost.cluster.conversations import HeldConversation, HeldConversations, changes_between, check_conversation, with_changes
 from roost.cluster.memory.pool_checks import check_footprint, check_pools
 from roost.cluster.memory.pools import Footprint, MemoryPool
-from roost.cluster.models.replicas import by_model, by_replica
+from roost.cluster.models.replicas import all_replicas, by_model
 from roost.cluster.models.tier_checks import check_rates, check_stored
 from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, StoredModel
+from roost.cluster.replica import ModelOrReplica, as_replica, from_wire_name, to_wire_name
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest, checked
 from roost.cluster.worker_state import (
@@ -81,7 +82,7 @@ def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
     if not _is_same(state.models, known.models):
         fields["models"] = [
             (
-                name,
+                to_wire_name(each.replica.key),
                 PHASE.write(each.phase),
                 each.size_bytes,
                 each.in_flight,
@@ -91,16 +92,16 @@ def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
                 each.max_parallel,
                 *_optional_status_columns(each),
             )
-            for name, each in by_replica(state.models).items()
+            for each in all_replicas(state.models)
         ]
     if not _is_same(state.timings, known.timings):
-        fields["timings"] = [(name, *_timing_to_json(each)) for name, each in state.timings.items()]
+        fields["timings"] = [(to_wire_name(name), *_timing_to_json(each)) for name, each in state.timings.items()]
     if state.gpu_source is not known.gpu_source:
         fields["gpu_source"] = GPU_SOURCE.write(state.gpu_source)
     if state.cache != known.cache:
         fields["cache"] = None if state.cache is None else counters_to_json(state.cache)
     if state.failing != known.failing:
-        fields["failing"] = [(name, *failing_to_json(each)) for name, each in state.failing.items()]
+        fields["failing"] = [(to_wire_name(name), *failing_to_json(each)) for name, each in state.failing.items()]
     if state.pools != known.pools:
         fields["pools"] = [
             (each.name, each.capacity_bytes, each.used_bytes, each.total_bytes, each.other_bytes, each.utilization, each.device)
@@ -125,9 +126,9 @@ def state_from_json(fields: Fields, before: WorkerState | None, catalogue: tuple
     pools = _pools(fields["pools"]) if "pools" in fields else known.pools
     stored = _stored_from_json(fields, known.stored)
     if models is not known.models or len(pools) != len(known.pools):
-        _check_footprints(models, "models.footprint", pools)
+        _check_footprints(models.values(), "models.footprint", pools)
     if stored is not known.stored or len(pools) != len(known.pools):
-        _check_footprints(stored, "stored.footprint", pools)
+        _check_footprints(stored.values(), "stored.footprint", pools)
     counters = None if cache is None else counters_from_json(cache)
     return WorkerState(
         node_id=cast("str", fields["node_id"]),
@@ -175,8 +176,10 @@ def _models(rows: Json) -> Mapping[str, ModelStatus]:
     for row in cast("Rows", rows):
         *first, tasks, work, is_lone, overdue_s = columns(row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False, None, None, False, 0.0)
         name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel, footprint, background, is_protected = first
-        models[name] = ModelStatus(
-            name=name,
+        replica = as_replica(from_wire_name(name))
+        models[replica] = ModelStatus(
+            name=replica.model,
+            number=replica.number,
             phase=PHASE.read(phase),
             size_bytes=size_bytes,
             in_flight=in_flight,
@@ -192,7 +195,7 @@ def _models(rows: Json) -> Mapping[str, ModelStatus]:
             overdue_s=overdue_s,
             footprint=None if footprint is None else footprint_from_json(footprint),
         )
-    return by_model(models)
+    return by_model(models.values())
 
 
 def _pools(rows: Json) -> tuple[MemoryPool, ...]:
@@ -214,7 +217,7 @@ def _pools(rows: Json) -> tuple[MemoryPool, ...]:
     return tuple(pools)
 
 
-def _stored_to_json(stored: Mapping[str, StoredModel], before: Mapping[str, StoredModel]) -> Fields:
+def _stored_to_json(stored: Mapping[ModelOrReplica, StoredModel], before: Mapping[ModelOrReplica, StoredModel]) -> Fields:
     """Encode for the replay log which models a worker has on disk or in sleep mode.
 
     Only the changes since `before` are written, with a bare name marking a removal. The full list is written if `before` is empty, or if
@@ -224,15 +227,15 @@ def _stored_to_json(stored: Mapping[str, StoredModel], before: Mapping[str, Stor
     if not before or order != list(stored):
         return {"stored": [_stored_row(name, model) for name, model in stored.items()]}
     changed = [_stored_row(name, model) for name, model in stored.items() if model != before.get(name)]
-    return {"stored_changes": [*changed, *((name,) for name in before if name not in stored)]}
+    return {"stored_changes": [*changed, *((to_wire_name(name),) for name in before if name not in stored)]}
 
 
-def _stored_row(name: str, model: StoredModel) -> Json:
+def _stored_row(name: ModelOrReplica, model: StoredModel) -> Json:
     footprint = () if model.footprint is None else (footprint_to_json(model.footprint),)
-    return (name, TIER.write(model.tier), model.size_bytes, model.done_bytes, *footprint)
+    return (to_wire_name(name), TIER.write(model.tier), model.size_bytes, model.done_bytes, *footprint)
 
 
-def _stored_from_json(fields: Fields, before: Mapping[str, StoredModel]) -> Mapping[str, StoredModel]:
+def _stored_from_json(fields: Fields, before: Mapping[ModelOrReplica, StoredModel]) -> Mapping[ModelOrReplica, StoredModel]:
     """Parse the models that a worker has on disk or in sleep mode, from a state report in the replay log.
 
     `before` is the result for the worker's previous report, because the log may hold only changes. It is returned as is if nothing changed.
@@ -243,11 +246,11 @@ def _stored_from_json(fields: Fields, before: Mapping[str, StoredModel]) -> Mapp
     for row in cast("Rows", rows):
         name, tier, size_bytes, done_bytes, footprint = columns(row, "", None, 0, 0, None)
         if tier is None:
-            stored.pop(name, None)
+            stored.pop(from_wire_name(name), None)
         else:
             footprint = None if footprint is None else footprint_from_json(footprint)
             model = StoredModel(tier=TIER.read(tier), size_bytes=index(size_bytes), done_bytes=index(done_bytes), footprint=footprint)
-            stored[name] = check_stored(name, model)
+            stored[from_wire_name(name)] = check_stored(name, model)
     return stored or NOTHING_STORED
 
 
@@ -256,7 +259,8 @@ def _conversations_to_json(conversations: HeldConversations, before: HeldConvers
     if conversations is before:
         return {}
     changed, removed = changes_between(before, conversations)
-    fields: Fields = {"conversations": changed, "removed_conversations": removed}
+    rows = [(held.id, to_wire_name(held.model), *held[2:]) for held in changed]
+    fields: Fields = {"conversations": rows, "removed_conversations": removed}
     return {key: value for key, value in fields.items() if value}
 
 
@@ -270,7 +274,7 @@ def _conversation(row: object) -> HeldConversation:
     key, model, tenant, prompt_bytes, marks, tokens, session, is_saved, evicted_bytes = columns(row)
     held = HeldConversation(
         id=index(key),
-        model=str(model),
+        model=from_wire_name(str(model)),
         tenant=index(tenant),
         prompt_bytes=index(prompt_bytes),
         marks=tuple(map(index, marks)),
@@ -287,8 +291,8 @@ def _rates(row: Json) -> FetchRates:
     return check_rates(FetchRates(hub_bytes_per_s=float(hub), peer_bytes_per_s=float(peer)))
 
 
-def _check_footprints(models: Mapping[str, ModelStatus | StoredModel], field: str, pools: Sequence[MemoryPool]) -> None:
-    for model in models.values():
+def _check_footprints(models: Iterable[ModelStatus | StoredModel], field: str, pools: Sequence[MemoryPool]) -> None:
+    for model in models:
         if model.footprint is not None:
             check_footprint(model.footprint, field, len(pools[1:]))
 
@@ -303,8 +307,8 @@ def footprint_from_json(row: object) -> Footprint:
     return Footprint(index(gpus), index(gpu_bytes), index(host_bytes), tuple(map(index, cards)), tuple(map(index, shares)))
 
 
-def _failing(rows: Json) -> Mapping[str, ModelFailure]:
-    return {name: failing_from_json(row) for name, *row in cast("Rows", rows)} or NOTHING_FAILS
+def _failing(rows: Json) -> Mapping[ModelOrReplica, ModelFailure]:
+    return {from_wire_name(name): failing_from_json(row) for name, *row in cast("Rows", rows)} or NOTHING_FAILS
 
 
 def failing_to_json(failing: ModelFailure) -> Sequence[Json]:
@@ -316,12 +320,12 @@ def failing_from_json(row: object) -> ModelFailure:
     return ModelFailure(failed_loads=failed_loads, lost_calls=lost_calls, why=why, may_be_healthy=may_be_healthy)
 
 
-def _timings(rows: Json) -> Mapping[str, ModelTiming]:
+def _timings(rows: Json) -> Mapping[ModelOrReplica, ModelTiming]:
     timings = {}
     for row in cast("Rows", rows):
         *first, speeds, typical, is_load_doubtful = columns(row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0, False, 0, None, None, False)
         name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s, kv_bytes, is_in_ram, checkpoint_tokens = first
-        timings[name] = ModelTiming(
+        timings[from_wire_name(name)] = ModelTiming(
             service_time_s=service_s,
             load_time_s=load_s,
             prompt_token_s=prompt_token_s,
@@ -356,7 +360,7 @@ def _timing_to_json(timing: ModelTiming) -> tuple[Json, ...]:
     return measured if timing.service_samples else measured[: 3 if timing.prompt_token_s else 2]
 
 
-def _is_same[V](one: Mapping[str, V], other: Mapping[str, V]) -> bool:
+def _is_same[K, V](one: Mapping[K, V], other: Mapping[K, V]) -> bool:
     """Return whether two mappings have the same items in the same order. Order matters because it affects floating-point sums."""
     return one is other or (one == other and list(one) == list(other))
 

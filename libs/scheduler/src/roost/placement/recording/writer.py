@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from json import JSONEncoder
 from typing import Final, cast
 
+from roost.cluster.replica import replicas_to_wire, to_wire_name
 from roost.cluster.tracking.worker_entry import ViewSnapshot, WorkerEntry
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.placement import inputs
@@ -184,7 +185,7 @@ def _answer(answer: events.Answer) -> Json:
         if answer.moves:
             fields["moves"] = [(move.model, move.requests, move.to) for move in answer.moves]
         if answer.spare_copies:
-            fields["spare_copies"] = answer.spare_copies
+            fields["spare_copies"] = replicas_to_wire(answer.spare_copies)
         if answer.cache_peer:
             fields["cache_peer"] = answer.cache_peer
         if answer.replica:
@@ -213,7 +214,8 @@ def _placer(placer: PlacerSnapshot) -> Fields:
         "decisions": placer.decisions,
         "now": placer.now,
         "reservations": [
-            (name, each.node_id, each.model, each.priority, each.made_at, *(each.work or ())) for name, each in placer.reservations
+            (name, each.node_id, to_wire_name(each.replica.key), each.priority, each.made_at, *(each.work or ()))
+            for name, each in placer.reservations
         ],
         "service_time_s": cast("Sequence[Json]", learned.service_time_s),
         "load_time_s": cast("Sequence[Json]", learned.load_time_s),
@@ -221,7 +223,7 @@ def _placer(placer: PlacerSnapshot) -> Fields:
         "demand": cast("Sequence[Json]", learned.demand.recent),
         "demand_told": cast("Sequence[Json]", learned.demand.remote),
         **({"demand_overlaps": cast("Sequence[Json]", learned.demand.overlaps)} if learned.demand.overlaps else {}),
-        "ready_since": cast("Sequence[Json]", placer.ready_since),
+        "ready_since": [(name, [(to_wire_name(replica.key), at) for replica, at in since]) for name, since in placer.ready_since],
         **({"shares": (placer.shares.virtual_time_s, placer.shares.accounts)} if placer.shares.accounts else {}),
-        "bars": [(model, name, *failing_to_json(backoff.failing), backoff.until) for model, name, backoff in placer.backoffs],
+        "bars": [(to_wire_name(model), name, *failing_to_json(backoff.failing), backoff.until) for model, name, backoff in placer.backoffs],
     }

@@ -1,21 +1,22 @@
 """The scheduler's record of a worker that can take new requests (`Candidate`), and groups of workers with the same models."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from roost.cluster.models.replica_names import model_of, numbered, place_of, replica_name, split_replica
+from roost.cluster.models.replicas import all_replicas, find_replica
 from roost.cluster.models.tiers import NOTHING_STORED, StorageTier
-from roost.cluster.tracking.stored_models import names_in, with_sleepers_evicted
+from roost.cluster.replica import ModelOrReplica, Replica, place_of
+from roost.cluster.tracking.stored_models import replicas_in, with_sleepers_evicted
 from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.tracking.worker_memory import unpinned_pools, unusable_memory
 from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
 from roost.cluster.work import ServerSpeeds
-from roost.cluster.worker_state import ModelTiming, ReportDelta, WorkerState
+from roost.cluster.worker_state import ModelStatus, ModelTiming, ReportDelta, WorkerState
 from roost.placement.cost.memory import EvictionCache, HeldMemory, Residents
 from roost.placement.cost.pooled_memory import ExpectedMemory, HeldPools
-from roost.placement.state.replica_entries import replica_entry, with_each_replica
+from roost.placement.state.replica_entries import replica_entry, with_first_replicas
 from roost.placement.state.reservations import ReservationTotals
 from roost.placement.state.sent_conversations import SentConversations
 
@@ -84,12 +85,13 @@ class Candidate:
     `queue_depth` counts queued requests, and `outstanding` queued plus running ones. Both include requests still on their way to the
     worker. The `cache_*` methods store derived values until the worker's state changes.
 
-    A worker's record also stands for the first replica of each of its models. Its `state` lists the `further` ones under their own names,
-    because they hold its memory. Each has a record of its own as well, by which requests are priced (`replica_entries.py`). That has the
-    worker's `node_id`, the worker's record as `host`, and its own `number` and `place`.
+    A worker's record also stands for the first replica of each of its models, and `state.models` lists only those. `statuses` has the
+    further ones too, because they hold its memory. Each of them has a record of its own, by which requests are priced
+    (`replica_entries.py`). That has the worker's `node_id`, the worker's record as `host`, and its own `number` and `place`.
     """
 
     __slots__ = (
+        "_further_ready_since",
         "_host",
         "_stored",
         "awaiting_fetch",
@@ -127,6 +129,7 @@ class Candidate:
         "sleepers",
         "speeds",
         "state",
+        "statuses",
         "unpinned_bytes",
         "unpinned_pools",
         "unshared",
@@ -141,19 +144,20 @@ class Candidate:
         self._host = host
         self.number = number
         self.place = place_of(self.node_id, number)
-        self.further: dict[str, Candidate] = {}  # by replica name; also those that were priced for a load
+        self.further: dict[Replica, Candidate] = {}  # also those that were priced for a load
         self.replicated: AbstractSet[str] = _NO_MODELS  # the models with a further replica, even a sleeping one
         self.reserved = reserved
         self.ready: AbstractSet[str] = frozenset()
         self.loading: AbstractSet[str] = frozenset()
         self.ready_since: dict[str, float] = {}  # scheduler time at which each model was seen to become ready
+        self._further_ready_since: dict[Replica, float] = {}  # the same from `restore`, until a further replica has its record
         self.position = 0
         self.speeds: dict[str, tuple[ServerSpeeds, ModelTiming, ServerSpeeds]] = {}  # cached by `Prospects`, after what they rest on
         self.sent: dict[str, SentConversations] = {}  # by model, while the worker reports no work for it
         # For the per-model indexes: the `base_s` last used as each model's key (the stored key is at most this), and their maximum.
         self.indexed_keys: dict[str, float] = {}
         self.max_indexed_key = 0.0
-        self.remeasured: tuple[str, ...] | None = None  # models whose timings changed in the last report; None means all
+        self.remeasured: tuple[ModelOrReplica, ...] | None = None  # models whose timings changed in the last report; None means all
         self.has_limits = False  # some model's concurrency limit is below the slot count
         self.has_overdue = False  # some model is held up by an overdue load or request
         self.has_unsized = False  # some model has no size yet, because it waits for memory
@@ -162,7 +166,7 @@ class Candidate:
         self.held_pools: HeldPools | None = None
         self.expected_memory: ExpectedMemory | None = None
         self._stored = NOTHING_STORED  # the mapping from which `sleepers` and `fetching` were read
-        self.sleepers: tuple[str, ...] = ()  # models in sleep mode, which any load may evict
+        self.sleepers: tuple[Replica, ...] = ()  # in sleep mode, which any load may evict
         self.fetching: tuple[str, ...] = ()  # loading models whose files are still downloading
         self.awaiting_fetch = 0  # requests for those models; they need no slot yet, so `outstanding` leaves them out
         self._apply_report(entry, unpinned_memory(entry.state), None)
@@ -179,72 +183,86 @@ class Candidate:
         """The record of the whole worker, which has the memory."""
         return self._host or self
 
-    def name_of(self, model: str) -> str:
-        """Return the name that this record's replica of the model has on `host`."""
-        return model if self._host is None else replica_name(model, self.number)
+    def replica_of(self, model: str) -> Replica:
+        """Return the replica of the model that this record stands for."""
+        return Replica(model, self.number)
 
-    def address_of(self, model: str) -> str:
-        """Return the name for a command that applies to this record's replica of the model alone."""
-        return numbered(model, self.number) if self.number > 1 or model in self.replicated else model
+    def address_of(self, model: str) -> ModelOrReplica:
+        """Return what a command must name to apply to this record's replica of the model alone."""
+        return self.replica_of(model) if self.number > 1 or model in self.replicated else model
 
-    def replica(self, name: str) -> Candidate:
+    def record_of(self, replica: Replica) -> Candidate:
         """Return the record of one of the worker's replicas, which it may lack."""
-        if not name.endswith(" "):
+        if replica.number == self.number:
             return self
-        found = self.further.get(name)
+        if self._host is not None:
+            return self._host.record_of(replica)
+        found = self.further.get(replica)
         if found is None:
-            model, number = split_replica(name)
-            entry = replica_entry(self.entry, self.state, model, name)
-            found = self.further[name] = Candidate(entry, self.reserved.of_replica(name), self, number)
+            entry = replica_entry(self.entry, self.state, replica)
+            found = self.further[replica] = Candidate(entry, self.reserved.of_replica(replica), self, replica.number)
             found.group = self.group
-            if name in self.ready_since:
-                found.ready_since[model] = self.ready_since.pop(name)
+            if replica in self._further_ready_since:
+                found.ready_since[replica.model] = self._further_ready_since.pop(replica)
         return found
 
-    def sibling_cards(self, name: str) -> tuple[int, ...]:
+    def status_of(self, replica: Replica) -> ModelStatus | None:
+        """Return the status of one of the worker's replicas, or None if the worker does not report it."""
+        return find_replica(self.host.entry.state.models, replica)
+
+    def unreported_loads(self) -> list[Replica]:
+        """Return the replicas that the worker was sent a request or command for, and that its report does not list yet."""
+        models, reserved = self.state.models, self.reserved
+        loads = [self.replica_of(model) for model in reserved.by_model if model not in models]
+        if reserved.further:
+            loads += [replica for replica, part in reserved.further.items() if part.count and self.status_of(replica) is None]
+        return loads
+
+    def sibling_cards(self, replica: Replica) -> tuple[int, ...]:
         """Return the GPUs of the worker's other replicas of this replica's model."""
-        model = model_of(name)
-        if name == model and model not in self.replicated:
+        model, number = replica
+        if number == 1 and model not in self.replicated:
             return ()
-        state = self.state
-        footprints = [each.footprint for other, each in state.models.items() if other != name and model_of(other) == model]
-        footprints += [state.stored[other].footprint for other in self.sleepers if other != name and model_of(other) == model]
+        footprints = [each.footprint for each in self.statuses if each.name == model and each.number != number]
+        footprints += [self.state.stored[each.key].footprint for each in self.sleepers if each.model == model and each.number != number]
         return tuple(sorted({card for each in footprints if each is not None for card in each.cards}))
 
     def _apply_report(self, entry: WorkerEntry, unpinned: int, delta: ReportDelta | None) -> None:
         has_gpus = self._host is None and len(entry.state.pools) > 2
-        state = with_each_replica(entry.state) if has_gpus else entry.state
-        models = state.models
+        state = entry.state
+        self.statuses: Collection[ModelStatus] = all_replicas(state.models) if has_gpus else state.models.values()
         if state.stored is not NOTHING_STORED or self._stored is not NOTHING_STORED:
             state = self._read_tiers(state)
+        if has_gpus:
+            state = with_first_replicas(state)
         if has_gpus or self.replicated:
-            self.replicated = {model_of(name) for name in (*models, *self.sleepers) if name.endswith(" ")}
-        slots = state.slots
+            self.replicated = {each.name for each in self.statuses if each.number > 1} | {
+                each.model for each in self.sleepers if each.number > 1
+            }
+        slots, models = state.slots, state.models
         checks_all = has_gpus or self.has_limits or self.has_unsized or self.has_overdue or slots != self.state.slots
-        to_check = tuple(models) if delta is None or checks_all else delta.changed_models
+        to_check = self.statuses if delta is None or checks_all else [models[name] for name in delta.changed_models if name in models]
         self.has_limits = self.has_unsized = self.has_overdue = False
-        for name in to_check:
-            status = models.get(name)
-            if status is not None:
-                if 0 < status.max_parallel < slots:
-                    self.has_limits = True
-                if not status.size_bytes:
-                    self.has_unsized = True
-                if status.overdue_s:
-                    self.has_overdue = True
+        for status in to_check:
+            if 0 < status.max_parallel < slots:
+                self.has_limits = True
+            if not status.size_bytes:
+                self.has_unsized = True
+            if status.overdue_s:
+                self.has_overdue = True
         self.remeasured = None if delta is None else delta.changed_timings
         self.entry = entry
         self.unpinned_bytes = unpinned  # memory not used by pinned models; 0 if unknown
         self.state = state
         if self._host is None and (state.pools or self.unpinned_pools):
-            self.unpinned_pools, self.unusable_bytes = unpinned_pools(state), unusable_memory(entry)
+            self.unpinned_pools, self.unusable_bytes = unpinned_pools(entry.state), unusable_memory(entry)
             self.held_pools = self.expected_memory = None
         # Computed lazily by `WaitEstimator`, once per report.
         self.service_time_s: float | None = None
         self.blocked_requests: int | None = None
         self.held_memory: HeldMemory | None = None
         self.residents: Residents | None = None  # computed lazily by `EvictionCosts`
-        self.unshared: AbstractSet[str] | None = None  # computed lazily by `requests_if_alone`
+        self.unshared: AbstractSet[Replica] | None = None  # computed lazily by `requests_if_alone`
         self._count_load()
 
     def _read_tiers(self, state: WorkerState) -> WorkerState:
@@ -254,7 +272,8 @@ class Candidate:
         """
         if state.stored is not self._stored:
             self._stored = state.stored
-            self.sleepers, self.fetching = names_in(state, StorageTier.ASLEEP), names_in(state, StorageTier.FETCHING)
+            self.sleepers = replicas_in(state, StorageTier.ASLEEP)
+            self.fetching = tuple([each.model for each in replicas_in(state, StorageTier.FETCHING)])
         self.awaiting_fetch = min(state.queue_depth, sum([state.models[name].queued for name in self.fetching if name in state.models]))
         return with_sleepers_evicted(state, self.sleepers) if self.sleepers else state
 
@@ -302,15 +321,22 @@ class Candidate:
         before, self.loading = self.loading, loading
         return before
 
-    def restore(self, ready_since: Mapping[str, float]) -> None:
-        """Set the time at which each of the worker's models became ready, from a snapshot or from the worker's previous record."""
-        self.ready_since = dict(ready_since)
-        for name, replica in self.further.items():
-            replica.ready_since = {model_of(name): self.ready_since.pop(name)} if name in self.ready_since else {}
+    def restore(self, ready_since: Mapping[Replica, float]) -> None:
+        """Set the time at which each of the worker's replicas became ready, from a snapshot or from the worker's previous record."""
+        self.ready_since = {replica.model: at for replica, at in ready_since.items() if replica.number == 1}
+        further = self._further_ready_since = {replica: at for replica, at in ready_since.items() if replica.number > 1}
+        for replica, record in self.further.items():
+            record.ready_since = {replica.model: further.pop(replica)} if replica in further else {}
 
-    def all_ready_since(self) -> Mapping[str, float]:
+    def all_ready_since(self) -> Mapping[Replica, float]:
         """Return the time at which each of the worker's replicas became ready, for `restore`."""
-        return self.ready_since | {name: at for name, replica in self.further.items() for at in replica.ready_since.values()}
+        records = (self, *self.further.values())
+        return {each.replica_of(model): at for each in records for model, at in each.ready_since.items()} | self._further_ready_since
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether the report has a replica that is not ready."""
+        return bool(self.loading) or (bool(self.replicated) and not all(each.is_ready for each in self.statuses))
 
     def has_or_loads(self, model: str) -> bool:
         """Return whether the worker has the model, is loading it, or was just sent a request or command that will load it."""
@@ -329,16 +355,18 @@ class Candidate:
         status = self.state.models[model]
         return min(free, limit - status.in_flight - status.queued - self.reserved.by_model.get(model, 0))
 
-    def loading_into_memory(self) -> AbstractSet[str]:
-        """Return the models that the worker is loading, except those that are still downloading or would give way to another load."""
-        models = self.state.models
-        return self.loading and {name for name in self.loading if name not in self.fetching and not models[name].gives_way}
+    def loading_into_memory(self) -> list[ModelStatus]:
+        """Return the replicas that the worker is loading, except those that are still downloading or would give way to another load."""
+        if not (self.loading or self.replicated):
+            return []
+        return [each for each in self.statuses if not (each.is_ready or each.name in self.fetching or each.gives_way)]
 
     def detached_copy(self) -> Candidate:
         """Return a copy of this worker for what-if cost estimates. Values cached on the copy cannot affect real decisions."""
         other = Candidate(self.entry, self.reserved, self._host, self.number)
         other.ready, other.loading, other.ready_since = self.ready, self.loading, self.ready_since
         other.group = self.group
+        other._further_ready_since = dict(self._further_ready_since)
         return other
 
     # --- cached derived values ---
@@ -367,7 +395,7 @@ class Candidate:
         self.residents = residents
         return residents
 
-    def cache_unshared(self, names: AbstractSet[str]) -> AbstractSet[str]:
+    def cache_unshared(self, names: AbstractSet[Replica]) -> AbstractSet[Replica]:
         self.unshared = names
         return names
 

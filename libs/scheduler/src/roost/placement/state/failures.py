@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from roost.cluster.gpu_status import SKIPPED_FOR_LOST_GPU
+from roost.cluster.replica import ModelOrReplica
 from roost.cluster.worker_state import ModelFailure, WorkerState
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
@@ -46,7 +47,7 @@ class SkippedWorker(NamedTuple):
     has_failed_load: bool = False
 
 
-Backoffs = tuple[tuple[str, str, ModelBackoff], ...]
+Backoffs = tuple[tuple[ModelOrReplica, str, ModelBackoff], ...]
 """Snapshot of all backoffs, as (model, worker, backoff)."""
 
 
@@ -69,8 +70,8 @@ class FailureTracker:
     """Tracks which workers are in backoff for which models, after failing to load or serve them."""
 
     def __init__(self) -> None:
-        self.by_model: dict[str, dict[str, ModelBackoff]] = {}
-        self._models_of: dict[str, list[str]] = {}
+        self.by_model: dict[ModelOrReplica, dict[str, ModelBackoff]] = {}
+        self._models_of: dict[str, list[ModelOrReplica]] = {}
 
     def apply_report(self, state: WorkerState, now: float, rng: Rng) -> None:
         """Start, keep or clear a worker's backoff for each model, according to the failures listed in its latest state report."""
@@ -132,7 +133,7 @@ class FailureTracker:
             return 0.0
         return earliest_retry_s(skipped_workers, now)
 
-    def is_in_backoff(self, name: str, worker: Candidate) -> bool:
+    def is_in_backoff(self, name: ModelOrReplica, worker: Candidate) -> bool:
         """Return whether a worker's failures under this name kept it unused when it last reported."""
         backoff = self.by_model.get(name, {}).get(worker.node_id)
         return backoff is not None and worker.entry.received_at < backoff.until
@@ -151,7 +152,7 @@ class FailureTracker:
         for model, node_id, backoff in backoffs:
             self._keep(model, node_id, backoff)
 
-    def _keep(self, model: str, node_id: str, backoff: ModelBackoff) -> None:
+    def _keep(self, model: ModelOrReplica, node_id: str, backoff: ModelBackoff) -> None:
         self.by_model.setdefault(model, {})[node_id] = backoff
         self._models_of.setdefault(node_id, []).append(model)
 

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from roost.cluster.model_spec import is_external
 from roost.cluster.models.known_models import SharedCatalogue
-from roost.cluster.models.replica_names import further_replicas, model_of, replica_name, worker_of
+from roost.cluster.replica import ModelOrReplica, Replica, further_replicas, worker_of
 from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.tracking.worker_memory import fits_unpinned, has_gpu_for, pinned_ram_bytes, unpinned_pools
 from roost.cluster.view import ClusterView, WorkerEntry, fits
@@ -74,7 +74,7 @@ class Fleet:
         self._ready_on: dict[str, dict[str, Candidate]] = {}
         self._loading_on: dict[str, dict[str, Candidate]] = {}
         self._listeners: list[FleetListener] = []
-        self.is_in_backoff: Callable[[str, Candidate], bool] = _never  # whether a worker's failures under this name keep it unused
+        self.is_in_backoff: Callable[[Replica, Candidate], bool] = _never  # whether a worker's failures under this name keep it unused
         self.contexts = Contexts(self.groups_for)
 
     # --- queries ---
@@ -93,8 +93,8 @@ class Fleet:
     def get(self, node_id: str) -> Candidate | None:
         return self._candidates.get(node_id)
 
-    def address(self, place: str, name: str) -> tuple[str, str]:
-        """Return the worker for a command about one replica, and the name by which that worker tells it from its siblings."""
+    def address(self, place: str, name: str) -> tuple[str, ModelOrReplica]:
+        """Return the worker for a command about the model's replica in this place, and what the command must name."""
         replica = self.at(place, name)
         return (worker_of(place), name) if replica is None else (replica.node_id, replica.address_of(name))
 
@@ -105,7 +105,7 @@ class Fleet:
             return worker
         node_id, _, number = place.partition("#")
         worker = self._candidates.get(node_id)
-        return None if worker is None else worker.replica(replica_name(model, int(number)))
+        return None if worker is None else worker.record_of(Replica(model, int(number)))
 
     def loader_on(self, worker: Candidate, model: str) -> Candidate | None:
         """Return the candidate by which to price a load of the model on this worker, or None if it can start no further replica."""
@@ -184,7 +184,7 @@ class Fleet:
 
     def is_at_min_replicas(self, model: str) -> bool:
         """Return whether evicting a replica would leave the model below its configured minimum replica count."""
-        known = self._view.model(model_of(model)) if self._view.bounded_models else None
+        known = self._view.model(model) if self._view.bounded_models else None
         return known is not None and self.replica_count(known.name) <= known.min_copies
 
     def can_add_replica(self, model: str) -> bool:
@@ -252,7 +252,7 @@ class Fleet:
         """Return the live workers that are draining, by node_id."""
         return self._draining
 
-    def ready_since(self) -> Iterable[tuple[str, Mapping[str, float]]]:
+    def ready_since(self) -> Iterable[tuple[str, Mapping[Replica, float]]]:
         """Return, for each available worker, the time at which each of its models was first reported as loaded."""
         return ((name, since) for name, candidate in self._candidates.items() if (since := candidate.all_ready_since()))
 
@@ -294,7 +294,7 @@ class Fleet:
         if not state.shared_ram_id or state.pools:
             return unpinned_memory(state)
         workers = self._by_shared_ram.get(state.shared_ram_id, _NO_CANDIDATES)
-        others_bytes = sum([pinned_ram_bytes(each.state) for name, each in workers.items() if name != state.node_id])
+        others_bytes = sum([pinned_ram_bytes(each.entry.state) for name, each in workers.items() if name != state.node_id])
         return max(1, min(unpinned_memory(state), state.shared_ram_bytes - state.pinned_bytes - others_bytes))
 
     def recount(self, node_id: str) -> None:
@@ -373,19 +373,19 @@ class Fleet:
     def _update_further(self, worker: Candidate, *, is_new: bool) -> None:
         """Bring the candidates of a worker's further replicas in line with its report, and drop those that nothing refers to."""
         state = worker.state
-        for name in [each for each in state.models if each.endswith(" ") and each not in worker.further]:
-            self._set_ready(worker.replica(name), is_new=is_new)
-        for name, replica in list(worker.further.items()):
-            model = model_of(name)
-            if is_outdated(replica.state, state, model, name):
-                replica.update(replica_entry(worker.entry, state, model, name), 0, None)
-                self._set_ready(replica, is_new=is_new)
+        statuses = {each.replica: each for each in worker.statuses if each.number > 1}
+        for replica in [each for each in statuses if each not in worker.further]:
+            self._set_ready(worker.record_of(replica), is_new=is_new)
+        for replica, record in list(worker.further.items()):
+            if is_outdated(record.state, state, statuses.get(replica)):
+                record.update(replica_entry(worker.entry, state, replica), 0, None)
+                self._set_ready(record, is_new=is_new)
                 for listener in self._listeners:
-                    listener.on_load_decreased(replica)
-            elif replica.queue_depth != replica.state.queue_depth:
-                self._recount(replica)
-            if name not in state.models and not replica.reserved.count:
-                del worker.further[name]
+                    listener.on_load_decreased(record)
+            elif record.queue_depth != record.state.queue_depth:
+                self._recount(record)
+            if replica not in statuses and not record.reserved.count:
+                del worker.further[replica]
 
     def _set_ready(self, candidate: Candidate, *, is_new: bool) -> None:
         """Update the indexes of which models this worker has loaded or is loading. `is_new` means that it has just joined."""
@@ -393,8 +393,6 @@ class Fleet:
         ready = {name for name, status in models.items() if status.phase is _READY}
         if len(ready) != len(models) or candidate.loading:
             self._set_loading(candidate, models.keys() - ready)
-        if candidate.replicated:
-            ready = {name for name in ready if not name.endswith(" ")}
         if ready == candidate.ready:
             return
         lost, gained = candidate.set_ready(ready, is_new=is_new)
@@ -483,7 +481,7 @@ def _has_same_models(candidate: Candidate, state: WorkerState, delta: ReportDelt
     return True
 
 
-def _never(_name: str, _worker: Candidate) -> bool:
+def _never(_replica: Replica, _worker: Candidate) -> bool:
     return False
 
 

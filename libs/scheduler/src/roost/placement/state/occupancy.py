@@ -14,7 +14,7 @@ def ahead_and_free(candidate: Candidate, priority: int) -> tuple[int, int]:
         waiting = max(0, waiting - candidate.awaiting_fetch)
     free = state.slots - state.busy_slots - (reserved.count - at_or_above)  # lower priorities already on their way take slots too
     # A worker that reports a queue while nothing runs or loads evidently does not report its slot usage.
-    if free <= 0 or (state.queue_depth and not state.busy_slots and len(state.models) == len(candidate.ready)):
+    if free <= 0 or (state.queue_depth and not state.busy_slots and len(candidate.statuses) == len(candidate.ready)):
         free = 0
     return waiting + at_or_above, free
 
@@ -25,7 +25,7 @@ def count_blocked(candidate: Candidate) -> int:
     if blocked is None:
         blocked = 0
         if candidate.state.queue_depth:
-            for status in candidate.state.models.values():
+            for status in candidate.statuses:
                 is_blocked = not status.is_ready or 0 < status.max_parallel <= status.in_flight
                 if status.queued and is_blocked and status.name not in candidate.fetching:
                     blocked += status.queued
@@ -38,19 +38,19 @@ def ahead_in_turns(candidate: Candidate, model: str) -> int:
 
     Gossip does not say whose the queued requests are. A model with one caller has none of them.
     """
-    models, reserved = candidate.state.models, candidate.reserved.by_model
-    status = models[model]
-    own = status.queued + reserved.get(model, 0)
+    status, reserved = candidate.state.models[model], candidate.reserved
+    own = status.queued + reserved.by_model.get(model, 0)
     if status.in_flight and not status.is_lone:
         own += unattributed_queue(candidate)
-    busy = sum([bool(each.queued or each.in_flight or name in reserved) for name, each in models.items() if name != model])
+    others = [each for each in candidate.statuses if each is not status]
+    busy = sum([bool(each.queued or each.in_flight or reserved.count_for(each.replica)) for each in others])
     return own + (own + 1) * max(1, busy)
 
 
 def unattributed_queue(candidate: Candidate) -> int:
     """Count the requests queued on the worker whose model is unknown, because gossip reports only the total queue depth."""
     state = candidate.state
-    return state.queue_depth and max(0, state.queue_depth - sum([status.queued for status in state.models.values()]))
+    return state.queue_depth and max(0, state.queue_depth - sum([status.queued for status in candidate.statuses]))
 
 
 def are_slots_plentiful(candidate: Candidate) -> bool:

@@ -6,8 +6,9 @@ Such a replica looks like a worker that has only that model. It has slots, a que
 from dataclasses import replace
 from typing import Final
 
-from roost.cluster.models.replicas import by_replica
+from roost.cluster.models.replicas import all_replicas, find_replica
 from roost.cluster.models.tiers import NOTHING_STORED, StorageTier, StoredModel
+from roost.cluster.replica import Replica
 from roost.cluster.report_fields import state_copier
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.cluster.worker_state import ModelStatus, ModelTiming, WorkerState
@@ -19,16 +20,18 @@ _as_replica: Final = state_copier(
 _ON_DISK: Final = StoredModel(StorageTier.DISK, 0)
 
 
-def with_each_replica(state: WorkerState) -> WorkerState:
-    """Return a report whose `models` lists each replica under its own name."""
-    replicas = by_replica(state.models)
-    return state if replicas is state.models else _with_models(state, replicas, None)
+def with_first_replicas(state: WorkerState) -> WorkerState:
+    """Return a report whose `models` has the status of each model's first replica, instead of the sum over its replicas."""
+    if not any(status.replicas for status in state.models.values()):
+        return state
+    return _with_models(state, {each.name: each for each in all_replicas(state.models) if each.number == 1}, None)
 
 
-def replica_entry(entry: WorkerEntry, state: WorkerState, model: str, name: str) -> WorkerEntry:
-    """Return the entry for the replica `name`, which the worker may lack. `state` is from `with_each_replica`."""
-    status = state.models.get(name)
-    timing = _timing(state, model, name)
+def replica_entry(entry: WorkerEntry, state: WorkerState, replica: Replica) -> WorkerEntry:
+    """Return the entry for a replica, which the worker may lack. `state` is from `with_first_replicas`."""
+    model = replica.model
+    status = find_replica(entry.state.models, replica)
+    timing = _timing(state, replica)
     slots = _slots_of(state, model, status)
     queued = 0 if status is None else status.queued
     by_priority = (
@@ -38,7 +41,7 @@ def replica_entry(entry: WorkerEntry, state: WorkerState, model: str, name: str)
         state,
         {} if status is None else {model: status},
         {} if timing is None else {model: timing},
-        {model: state.stored.get(name, _ON_DISK)} if status is None else NOTHING_STORED,
+        {model: state.stored.get(replica.key, _ON_DISK)} if status is None else NOTHING_STORED,
         slots,
         _busy_slots_of(state, slots, status),
         queued,
@@ -49,12 +52,11 @@ def replica_entry(entry: WorkerEntry, state: WorkerState, model: str, name: str)
     return WorkerEntry(own, entry.liveness, entry.received_at, entry.is_streamed, entry.stream, entry.catalogue)
 
 
-def is_outdated(own: WorkerState, state: WorkerState, model: str, name: str) -> bool:
-    """Return whether a replica's state, from `replica_entry`, lacks something that is in its worker's newer `state`."""
-    status = state.models.get(name)
-    if status is None or status != own.models.get(model) or bool(state.conversations) != bool(own.conversations):
+def is_outdated(own: WorkerState, state: WorkerState, status: ModelStatus | None) -> bool:
+    """Return whether a replica's state, from `replica_entry`, lacks something of its worker's newer `state` or of its own `status`."""
+    if status is None or status != own.models.get(status.name) or bool(state.conversations) != bool(own.conversations):
         return True
-    slots = _slots_of(state, model, status)
+    slots = _slots_of(state, status.name, status)
     return slots != own.slots or _busy_slots_of(state, slots, status) != own.busy_slots or state.failing is not own.failing
 
 
@@ -71,9 +73,9 @@ def _busy_slots_of(state: WorkerState, slots: int, status: ModelStatus | None) -
     return max(status.in_flight, slots - (state.slots - state.busy_slots))
 
 
-def _timing(state: WorkerState, model: str, name: str) -> ModelTiming | None:
+def _timing(state: WorkerState, replica: Replica) -> ModelTiming | None:
     """Return the model's times, with the replica's own speeds once it has measured them."""
-    shared, own = state.timings.get(model), state.timings.get(name)
+    shared, own = state.timings.get(replica.model), state.timings.get(replica.key)
     if shared is None or own is None:
         return shared or own
     return replace(shared, speeds=own.speeds, typical=own.typical)

@@ -12,7 +12,7 @@ from roost.cluster.conversations import (
     HeldConversations,
     changes_between,
 )
-from roost.cluster.models.replica_names import place_of, split_replica
+from roost.cluster.replica import place_of
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import Liveness
 
@@ -55,7 +55,7 @@ class ReportedConversations:
             self.index.remove(held, place)
             if key not in reported and len(reported) < MAX_GOSSIPED:  # a full list may have dropped one that the worker still has
                 self._evicted[place, held.marks[-1]] = entry.received_at
-        for held in sorted(changed):
+        for held in sorted(changed, key=attrgetter("id")):
             if held.id in before:
                 self.index.remove(*_placed(before[held.id], node_id))
             placed, place = _placed(held, node_id)
@@ -71,8 +71,10 @@ class ReportedConversations:
 
 def _placed(held: HeldConversation, node_id: str) -> tuple[HeldConversation, str]:
     """Return a conversation under its model's name, and the place of the replica that has it."""
-    model, number = split_replica(held.model)
-    return (held._replace(model=model), place_of(node_id, number)) if number else (held, node_id)
+    replica = held.model
+    if isinstance(replica, str):
+        return held, node_id
+    return held._replace(model=replica.model), place_of(node_id, replica.number)
 
 
 def _longest(conversations: HeldConversations, count: int) -> HeldConversations:

@@ -7,17 +7,17 @@ Invariants: each worker's `ReservationTotals` sums its open reservations; none i
 """
 
 import math
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from roost.cluster.models.replica_names import model_of, number_of, place_of
-from roost.cluster.models.replicas import by_replica
+from roost.cluster.models.replicas import find_replica
 from roost.cluster.names import PRIORITIES
+from roost.cluster.replica import Replica, place_of, to_wire_name
 from roost.cluster.tracking.worker_entry import WorkerEntry, has_restarted
 from roost.cluster.values import value
-from roost.cluster.worker_state import DecisionOutcome
+from roost.cluster.worker_state import DecisionOutcome, ModelStatus
 
 SIMPLE_REPORTER_BOUND_S = 1.0  # a worker that reports no outcomes is assumed to include a request in its reports after this
 LOAD_COMMAND_TIMEOUT_S = 1.0  # a load command that is not reported within this time is assumed lost
@@ -39,43 +39,68 @@ NO_RESERVED_WORK = ReservedWork()
 
 @dataclass(slots=True)
 class ReservationTotals:
-    """Counts of the requests and model loads that were assigned to one worker, but that its reports do not show yet."""
+    """Counts of the requests and model loads that were assigned to one worker, but that its reports do not show yet.
+
+    `by_model` and `work` are about each model's first replica, and the other counts about the whole worker.
+    """
 
     open: dict[str, Reservation] = field(default_factory=dict)  # by id, oldest first
     count: int = 0
     by_priority: list[int] = field(default_factory=lambda: [0] * PRIORITIES)  # priority 0 is not counted
     by_model: dict[str, int] = field(default_factory=dict)
-    loads: dict[str, str] = field(default_factory=dict)  # reservation id -> model, for load commands
+    loads: dict[str, Replica] = field(default_factory=dict)  # by reservation id, for load commands
     work: dict[str, ReservedWork] = field(default_factory=dict)  # by model, if there is any
-    replicas: dict[str, ReservationTotals] = field(default_factory=dict)  # the part for each further replica, by its name
+    further: dict[Replica, ReservationTotals] = field(default_factory=dict)  # the part for each replica but the first
 
-    def of_replica(self, name: str) -> ReservationTotals:
-        """Return the part for one of the worker's further replicas, in which that has its model's name. It is updated in place."""
-        totals = self.replicas.get(name)
+    def of_replica(self, replica: Replica) -> ReservationTotals:
+        """Return the part for one of the worker's further replicas. It is updated in place."""
+        totals = self.further.get(replica)
         if totals is None:
-            totals = self.replicas[name] = ReservationTotals()
+            totals = self.further[replica] = ReservationTotals()
         return totals
 
-    def add(self, decision_id: str, reservation: Reservation, model: str) -> None:
+    def by_replica(self) -> dict[Replica, int]:
+        """Return the count of each replica that has any."""
+        counts = {Replica(model): count for model, count in self.by_model.items()}
+        for replica, part in self.further.items():
+            if part.count:
+                counts[replica] = part.count
+        return counts
+
+    def count_for(self, replica: Replica) -> int:
+        """Count one replica's requests and loads."""
+        totals = self if replica.number == 1 else self.further.get(replica)
+        return 0 if totals is None else totals.by_model.get(replica.model, 0)
+
+    def count_in(self, decision_id: str, reservation: Reservation) -> None:
+        """Add a reservation to the counts of the whole worker."""
         self.open[decision_id] = reservation
         self.count += 1
         if reservation.priority:
             self.by_priority[reservation.priority] += 1
-        by_model = self.by_model
-        by_model[model] = by_model[model] + 1 if model in by_model else 1
-        if reservation.work is not None:
-            self.add_work(model, reservation.work, 1)
 
-    def remove(self, decision_id: str, model: str) -> None:
+    def count_out(self, decision_id: str) -> None:
+        """Reverse `count_in`."""
         reservation = self.open.pop(decision_id)
         self.count -= 1
         if reservation.priority:
             self.by_priority[reservation.priority] -= 1
-        by_model = self.by_model
-        if by_model[model] == 1:
-            del by_model[model]
-        else:
-            by_model[model] -= 1
+
+    def add(self, decision_id: str, reservation: Reservation) -> None:
+        """Add a reservation to the totals of its own replica."""
+        self.count_in(decision_id, reservation)
+        model = reservation.model
+        self.by_model[model] = self.by_model.get(model, 0) + 1
+        if reservation.work is not None:
+            self.add_work(model, reservation.work, 1)
+
+    def remove(self, decision_id: str, reservation: Reservation) -> None:
+        """Reverse `add`."""
+        self.count_out(decision_id)
+        model = reservation.model
+        self.by_model[model] -= 1
+        if not self.by_model[model]:
+            del self.by_model[model]
         if reservation.work is not None:
             self.add_work(model, reservation.work, -1)
 
@@ -97,13 +122,18 @@ class ReservationTotals:
 
 @value
 class Reservation:
-    """A request assigned to a worker that has not reported it yet. `model` names the replica. `made_at` is scheduler time."""
+    """A request assigned to a worker that has not reported it yet. `number` is its replica's. `made_at` is scheduler time."""
 
     node_id: str
     model: str
     priority: int
     made_at: float
     work: ReservedWork | None = None
+    number: int = 1
+
+    @property
+    def replica(self) -> Replica:
+        return Replica(self.model, self.number)
 
 
 class Reservations:
@@ -136,23 +166,23 @@ class Reservations:
 
         `totals` is that worker's reservation counters. They are looked up if omitted.
         """
-        model = reservation.model
         if not self._open:
             self.next_expiry = reservation.made_at + self._bound_s
         self._open[decision_id] = reservation
         if totals is None:
             totals = self.totals(reservation.node_id)
-        totals.add(decision_id, reservation, model)
-        if model.endswith(" "):
-            totals.of_replica(model).add(decision_id, reservation, model_of(model))
+        if reservation.number > 1:
+            totals.count_in(decision_id, reservation)
+            totals = totals.of_replica(reservation.replica)
+        totals.add(decision_id, reservation)
 
-    def make_for_load(self, node_id: str, model: str, now: float) -> None:
-        """Reserve memory and 1 request slot on a worker ordered to load `model`, until it reports the model. Idempotent."""
-        name = _load_reservation_id(node_id, model)
+    def make_for_load(self, node_id: str, replica: Replica, now: float) -> None:
+        """Reserve memory and 1 request slot on a worker ordered to load a replica, until it reports that. Idempotent."""
+        name = _load_reservation_id(node_id, replica)
         if name not in self._open:
-            self.make(name, Reservation(node_id, model, 0, now))
-            self.totals(node_id).loads[name] = model
-            self._about_to_load.setdefault(model_of(model), {})[place_of(node_id, number_of(model))] = None
+            self.make(name, Reservation(node_id, replica.model, 0, now, number=replica.number))
+            self.totals(node_id).loads[name] = replica
+            self._about_to_load.setdefault(replica.model, {})[place_of(node_id, replica.number)] = None
 
     def about_to_load(self, model: str) -> Collection[str]:
         """Return the places to which a load of the model was ordered that has not been reported yet."""
@@ -161,8 +191,8 @@ class Reservations:
     def restore(self, reservations: Iterable[tuple[str, Reservation]]) -> None:
         """Restore from a snapshot the requests that were assigned to workers but not yet reported by them."""
         for name, reservation in reservations:
-            if name == _load_reservation_id(reservation.node_id, reservation.model):
-                self.make_for_load(reservation.node_id, reservation.model, reservation.made_at)
+            if name == _load_reservation_id(reservation.node_id, reservation.replica):
+                self.make_for_load(reservation.node_id, reservation.replica, reservation.made_at)
             else:
                 self.make(name, reservation)
 
@@ -173,14 +203,16 @@ class Reservations:
             return None
         node_id, model = reservation.node_id, reservation.model
         totals = self._totals[node_id]
-        totals.remove(decision_id, model)
-        if model.endswith(" "):
-            totals.replicas[model].remove(decision_id, model_of(model))
+        if reservation.number > 1:
+            totals.count_out(decision_id)
+            totals.further[reservation.replica].remove(decision_id, reservation)
+        else:
+            totals.remove(decision_id, reservation)
         if totals.loads and totals.loads.pop(decision_id, None) is not None:
-            places = self._about_to_load[model_of(model)]
-            del places[place_of(node_id, number_of(model))]
+            places = self._about_to_load[model]
+            del places[place_of(node_id, reservation.number)]
             if not places:
-                del self._about_to_load[model_of(model)]
+                del self._about_to_load[model]
         return node_id
 
     def apply_report(self, before: WorkerEntry | None, after: WorkerEntry, *, is_whole: bool) -> None:
@@ -191,7 +223,7 @@ class Reservations:
         """
         state = after.state
         if self._about_to_load:
-            self.drop_loads(state.node_id, by_replica(state.models), after.received_at)
+            self.drop_loads(state.node_id, state.models, after.received_at)
         if is_whole and before is not None and has_restarted(before.state, state):
             self.drop_made_before(state.node_id, math.inf)
         elif state.outcomes:  # drop them before `settle` would, so that fleet listeners are notified only once
@@ -208,15 +240,15 @@ class Reservations:
             if outcome.decision_id in totals.open:
                 self.drop(outcome.decision_id)
 
-    def drop_loads(self, node_id: str, reported: Container[str], now: float) -> None:
+    def drop_loads(self, node_id: str, models: Mapping[str, ModelStatus], now: float) -> None:
         """Release the memory and slots reserved on a worker for model loads, once those loads have started or timed out.
 
-        `reported` names the models that the worker now lists as loading or loaded.
+        `models` are those that the worker now lists as loading or loaded.
         """
         totals = self._totals.get(node_id)
         if totals is not None and totals.loads:
-            for name, model in tuple(totals.loads.items()):
-                if model in reported or totals.open[name].made_at + LOAD_COMMAND_TIMEOUT_S <= now:
+            for name, replica in tuple(totals.loads.items()):
+                if find_replica(models, replica) is not None or totals.open[name].made_at + LOAD_COMMAND_TIMEOUT_S <= now:
                     self.drop(name)
 
     def drop_made_before(self, node_id: str, before: float) -> bool:
@@ -256,6 +288,6 @@ class Reservations:
         return f"<Reservations {len(self)} open on {workers} workers, bound {self._bound_s:g} s>"
 
 
-def _load_reservation_id(node_id: str, model: str) -> str:
-    """Build the id under which a worker's memory is reserved for loading `model`. It cannot collide with the ids used for requests."""
-    return f"load of {model} on {node_id}"
+def _load_reservation_id(node_id: str, replica: Replica) -> str:
+    """Build the id under which a worker's memory is reserved for a load. It cannot collide with the ids used for requests."""
+    return f"load of {to_wire_name(replica.key)} on {node_id}"  # recordings store it

@@ -6,6 +6,7 @@ Invariants: a report is fully applied before the next request is routed. Releasi
 import math
 from collections.abc import Iterable, Mapping
 
+from roost.cluster.replica import Replica
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import NOTHING_FAILS, DecisionOutcome, ReportDelta
 from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
@@ -16,8 +17,8 @@ from roost.placement.state.reservations import Reservation, Reservations
 from roost.placement.tuning.rules import RuleSwitches
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 
-ReadySince = tuple[tuple[str, tuple[tuple[str, float], ...]], ...]
-"""The times at which models were seen to become ready, by worker."""
+ReadySince = tuple[tuple[str, tuple[tuple[Replica, float], ...]], ...]
+"""The times at which replicas were seen to become ready, by worker."""
 
 
 class StateTracker:

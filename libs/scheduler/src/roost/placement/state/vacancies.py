@@ -1,6 +1,6 @@
 """Find out whether a worker can start another replica of a model that it has already, and which number that gets."""
 
-from roost.cluster.models.replica_names import MAX_REPLICAS_PER_WORKER, model_of, replica_name
+from roost.cluster.replica import MAX_REPLICAS_PER_WORKER, Replica
 from roost.cluster.tracking.worker_memory import fits_unpinned, holding_of
 from roost.placement.state.candidate import Candidate
 
@@ -14,13 +14,11 @@ def vacancy_on(worker: Candidate, model: str) -> Candidate | None:
     known = None if catalogue is None or len(worker.unpinned_pools) <= 2 else catalogue.models.get(model)
     if known is None or not known.can_replicate:
         return None
-    models = worker.state.models
-    taken = [name for name in (*models, *worker.reserved.by_model) if model_of(name) == model]
-    if any(name not in models or not models[name].size_bytes for name in taken):
+    reported = {each.number: each for each in worker.statuses if each.name == model}
+    if any(not each.size_bytes for each in reported.values()) or any(each.model == model for each in worker.unreported_loads()):
         return None
-    asleep = [name for name in worker.sleepers if model_of(name) == model and name not in taken]
-    unused = (name for number in range(1, MAX_REPLICAS_PER_WORKER + 1) if (name := replica_name(model, number)) not in taken)
-    name = min(asleep) if asleep else next(unused, "")
-    if not name or not fits_unpinned(holding_of(known).avoiding(worker.sibling_cards(name)), worker.unpinned_bytes, worker.unpinned_pools):
-        return None
-    return worker.replica(name)
+    asleep = sorted([each.number for each in worker.sleepers if each.model == model])
+    number = next((each for each in (*asleep, *range(1, MAX_REPLICAS_PER_WORKER + 1)) if each not in reported), 0)
+    replica = Replica(model, number)
+    wanted = holding_of(known).avoiding(worker.sibling_cards(replica))
+    return worker.record_of(replica) if number and fits_unpinned(wanted, worker.unpinned_bytes, worker.unpinned_pools) else None

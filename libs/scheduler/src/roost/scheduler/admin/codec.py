@@ -7,8 +7,8 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.memory.victims import Victims
-from roost.cluster.models.replica_names import model_of, worker_of
-from roost.cluster.names import check_model_name, check_victims
+from roost.cluster.names import check_model_name
+from roost.cluster.replica import from_wire_name, replicas_to_wire, to_wire_name, victims_from_wire, worker_of
 from roost.cluster.values import attributes
 from roost.placement.forecast.forecaster import Forecast
 from roost.placement.load_targets import LoadRequest
@@ -55,14 +55,22 @@ def command_to_wire(command: Command) -> coordinator_pb2.Command:
     action = command.action
     match action:
         case LoadModel(model, is_pinned, victims, operator, stands_in_for):
-            wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, operator=operator, **victims._asdict()))
-            wire.load_model.stands_in_for = stands_in_for
+            load = coordinator_pb2.LoadModelCommand(
+                model=to_wire_name(model),
+                pin=is_pinned,
+                operator=operator,
+                in_place_of=replicas_to_wire(victims.in_place_of),
+                spare_copies=replicas_to_wire(victims.spare_copies),
+                evicts_no_other=victims.evicts_no_other,
+                stands_in_for=stands_in_for,
+            )
+            wire.load_model.CopyFrom(load)
         case UnloadModel(model, when_free, migrates, operator):
             wire.unload_model.CopyFrom(
-                coordinator_pb2.UnloadModelCommand(model=model, when_free=when_free, hand_over=migrates, operator=operator)
+                coordinator_pb2.UnloadModelCommand(model=to_wire_name(model), when_free=when_free, hand_over=migrates, operator=operator)
             )
         case RerouteRequests(model, requests):
-            wire.hand_on.CopyFrom(coordinator_pb2.HandOnCommand(model=model, requests=requests))
+            wire.hand_on.CopyFrom(coordinator_pb2.HandOnCommand(model=to_wire_name(model), requests=requests))
         case ReadModelAhead(model):
             wire.read_ahead.CopyFrom(coordinator_pb2.ReadAheadCommand(model=model))
         case UnpinModel(model):
@@ -83,16 +91,19 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:  # noqa: PLR0
     match command.WhichOneof("action"):
         case "load_model":
             load = command.load_model
-            named, spare_copies = check_victims(load.in_place_of, "in_place_of"), check_victims(load.spare_copies, "spare_copies")
+            named, spare_copies = victims_from_wire(load.in_place_of, "in_place_of"), victims_from_wire(load.spare_copies, "spare_copies")
             victims = Victims(named, spare_copies, load.evicts_no_other)
-            return LoadModel(check_model_name(load.model), load.pin, victims, load.operator, load.stands_in_for)
+            return LoadModel(from_wire_name(check_model_name(load.model)), load.pin, victims, load.operator, load.stands_in_for)
         case "unload_model":
             unload = command.unload_model
             return UnloadModel(
-                check_model_name(unload.model), when_free=unload.when_free, migrates=unload.hand_over, operator=unload.operator
+                from_wire_name(check_model_name(unload.model)),
+                when_free=unload.when_free,
+                migrates=unload.hand_over,
+                operator=unload.operator,
             )
         case "hand_on":
-            return RerouteRequests(check_model_name(command.hand_on.model), command.hand_on.requests)
+            return RerouteRequests(from_wire_name(check_model_name(command.hand_on.model)), command.hand_on.requests)
         case "read_ahead":
             return ReadModelAhead(check_model_name(command.read_ahead.model))
         case "unpin_model":
@@ -141,7 +152,7 @@ def planned_to_wire(planned: PlanStepResult) -> coordinator_pb2.PlannedStep:
     return coordinator_pb2.PlannedStep(
         plan=plan,
         worker_id=worker_of(step.node_id),
-        model=model_of(step.model),
+        model=step.model,
         action=coordinator_pb2.PLANNED_ACTION_LOAD if isinstance(step, PlannedLoad) else coordinator_pb2.PLANNED_ACTION_MOVE,
         reason=step.why,
         automatic=is_on,

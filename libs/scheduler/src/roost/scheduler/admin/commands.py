@@ -3,13 +3,14 @@
 from dataclasses import dataclass, field
 
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
+from roost.cluster.replica import ModelOrReplica
 
 
 @dataclass(frozen=True, slots=True)
 class LoadModel:
     """Load a model. A pinned model is never evicted. `operator` is who asked, or empty if the scheduler decided it."""
 
-    model: str
+    model: ModelOrReplica
     is_pinned: bool = False
     victims: Victims = NO_PREFERRED_VICTIMS
     operator: str = field(default="", compare=False)
@@ -24,7 +25,7 @@ class UnloadModel:
     `when_free`: wait until the model is idle. `migrates`: move resumable requests to other workers; the others finish here.
     """
 
-    model: str
+    model: ModelOrReplica
     when_free: bool = False
     migrates: bool = False
     operator: str = field(default="", compare=False)
@@ -35,7 +36,7 @@ class UnloadModel:
 class RerouteRequests:
     """A command to a worker: give up at most `requests` of a model's queued requests, so that other workers can run them."""
 
-    model: str
+    model: ModelOrReplica
     requests: int
     kind = "hand_on"
 

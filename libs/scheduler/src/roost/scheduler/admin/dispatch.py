@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.errors import NoCapacity, RoostError
-from roost.cluster.models.log_fields import log_fields
+from roost.cluster.replica import ModelOrReplica, as_replica, log_fields
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect, RerouteEffect
 from roost.scheduler.admin.commands import Action, LoadModel, ReadModelAhead, RerouteRequests, UnloadModel
 from roost.scheduler.admin.operations import CommandRouter
@@ -26,7 +26,7 @@ class CommandDispatcher:
         self._timeout_s = timeout_s
         self._log = log
         self._queue: asyncio.Queue[CommandEffect] = asyncio.Queue(maxsize=MAX_PENDING_COMMANDS)
-        self._pending: set[tuple[str, str]] = set()
+        self._pending: set[tuple[str, ModelOrReplica]] = set()
 
     def submit(self, effect: CommandEffect) -> None:
         """Queue a command for `run` to send. Drop it if the queue is full or a command is pending for the same worker and model."""
@@ -36,7 +36,11 @@ class CommandDispatcher:
             self._pending.add(key)
             self._queue.put_nowait(effect)
         self._log_method(effect)(
-            f"{_event_prefix(effect)}_wanted", worker_id=effect.node_id, **log_fields(effect.model), is_sent=is_sent, why=effect.why
+            f"{_event_prefix(effect)}_wanted",
+            worker_id=effect.node_id,
+            **log_fields(as_replica(effect.model)),
+            is_sent=is_sent,
+            why=effect.why,
         )
 
     async def run(self, commands: CommandRouter) -> None:
@@ -53,7 +57,10 @@ class CommandDispatcher:
                 self._log_rejection(effect, result.message, is_expected=result.reason == NoCapacity.reason and _may_lose_race(effect))
             else:
                 self._log_method(effect)(
-                    f"{_event_prefix(effect)}_ended", worker_id=effect.node_id, **log_fields(model), elapsed_s=round(result.elapsed_s, 3)
+                    f"{_event_prefix(effect)}_ended",
+                    worker_id=effect.node_id,
+                    **log_fields(as_replica(model)),
+                    elapsed_s=round(result.elapsed_s, 3),
                 )
         except RoostError as error:
             self._log_rejection(effect, str(error))
@@ -66,7 +73,7 @@ class CommandDispatcher:
 
     def _log_rejection(self, effect: CommandEffect, why: str, *, is_expected: bool = False) -> None:
         log_method = self._log.info if is_expected else self._log.warning
-        log_method(f"{_event_prefix(effect)}_refused", worker_id=effect.node_id, **log_fields(effect.model), why=why)
+        log_method(f"{_event_prefix(effect)}_refused", worker_id=effect.node_id, **log_fields(as_replica(effect.model)), why=why)
 
 
 def _action(effect: CommandEffect) -> Action:

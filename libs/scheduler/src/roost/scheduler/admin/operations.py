@@ -13,9 +13,9 @@ from typing import Final, Protocol
 
 from roost.cluster.errors import CommandFailed, InvalidField, NoCapacity, NoWorkers, RoostError, UnknownModel, WorkerUnreachable
 from roost.cluster.memory.victims import Victims
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.names import check_model_name, check_worker_name
+from roost.cluster.replica import model_of
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import Liveness
 from roost.placement.forecast.forecaster import Forecast
@@ -120,7 +120,7 @@ class Operations:
 
     async def _command_replicas(self, action: UnloadModel | UnpinModel, worker_id: str, timeout_s: float) -> list[OperationResult]:
         view = self._scheduler.view
-        model = self._resolve(check_model_name(action.model))
+        model = self._resolve(check_model_name(model_of(action.model)))
         action = replace(action, model=model)
         view.check_known(model)
         if worker_id:
@@ -295,7 +295,7 @@ def _is_affected(entry: WorkerEntry, action: UnloadModel | UnpinModel, base: str
     if _may_await_pin(entry, base) and base not in entry.state.models:
         return True
     if isinstance(action, UnloadModel):
-        return _holds(entry, action.model)
+        return _holds(entry, model_of(action.model))
     status = entry.state.models.get(base)
     return status is not None and (status.is_pinned or not status.is_ready)
 

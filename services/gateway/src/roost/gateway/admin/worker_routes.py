@@ -12,11 +12,11 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.gpu_status import GPU_LOST, GpuStatus, describe_device, remedy_for
 from roost.cluster.memory.pool_use import gpu_names, pool_uses
 from roost.cluster.models.hub_choice import names_of
-from roost.cluster.models.replica_names import number_of
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.models.sources import hub_file, hub_source
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.reach import REMEDY
+from roost.cluster.replica import model_of
 from roost.cluster.worker_state import Liveness, WorkerState
 from roost.console.admin_relay import AdminCall
 from roost.console.view_model import natural_key
@@ -53,12 +53,12 @@ class WorkerRoutes:
                 for status in replicas_of(model):
                     replica: dict[str, object] = {"worker": state.node_id, "is_ready": status.is_ready, "pinned": status.is_pinned}
                     if model.replicas:
-                        replica |= {"replica": number_of(status.name), "gpus": list(gpu_names(state, status))}
+                        replica |= {"replica": status.number, "gpus": list(gpu_names(state, status))}
                     replicas.setdefault(name, []).append(replica)
-            for name, stored in state.stored.items():
+            for subject, stored in state.stored.items():
                 if stored.tier is StorageTier.FETCHING:
                     download = {"worker": state.node_id, "done_bytes": stored.done_bytes, "size_bytes": stored.size_bytes}
-                    downloads.setdefault(name, []).append(download)
+                    downloads.setdefault(model_of(subject), []).append(download)
         return {"replicas": replicas, "downloads": downloads}
 
     async def fits(self, call: AdminCall) -> Json:

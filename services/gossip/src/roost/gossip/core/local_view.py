@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from roost.cluster.errors import InvalidField, NoCapacity
-from roost.cluster.models.replicas import by_replica
+from roost.cluster.models.replicas import all_replicas
+from roost.cluster.replica import Replica
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.cluster.worker_state import Liveness
 from roost.gossip.core.remote_worker import ReadRecord, RemoteReport, RemoteWorker
@@ -74,7 +75,7 @@ class _RemoteMember:
     report: RemoteReport | None = None  # None if the member has no worker, or its records are unreadable
     reported_at: float = 0.0
     failed_at: float = -math.inf  # when a change of its models' failures arrived
-    loading_since: Mapping[str, float] = field(default_factory=dict)  # when each model was first seen loading
+    loading_since: Mapping[Replica, float] = field(default_factory=dict)  # when each model was first seen loading
     demand: Rates = ()  # the request rates last passed to the scheduler
     has_new_records: bool = True
     has_catalogue_in_view: bool = False  # the scheduler already has the worker's model list
@@ -186,8 +187,8 @@ class LocalView:
         except InvalidField:
             self._counters.count("records_invalid")
             report = None
-        models = {} if other.report is None else by_replica(other.report.state.models)
-        reported = {} if report is None else by_replica(report.state.models)
+        models = {} if other.report is None else {each.replica: each for each in all_replicas(other.report.state.models)}
+        reported = {} if report is None else {each.replica: each for each in all_replicas(report.state.models)}
         if report is None or reported != models:
             other.reported_at = now
             loading = {name: status for name, status in reported.items() if status.ready_in_s}

@@ -6,8 +6,8 @@ from collections.abc import Set as AbstractSet
 
 from roost.cluster.conversations import MAX_GOSSIPED, NO_CONVERSATIONS, HeldConversations
 from roost.cluster.memory.pools import MemoryPool
-from roost.cluster.models.replica_names import model_of
-from roost.cluster.models.replicas import by_replica
+from roost.cluster.models.replicas import all_replicas
+from roost.cluster.replica import ModelOrReplica, Replica
 from roost.cluster.report_fields import gossiped_values
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelTiming, WorkerState
 from roost.gossip.core.conversation_records import ConversationRecords
@@ -56,21 +56,22 @@ class ModelsInUse:
     """
 
     def __init__(self) -> None:
-        self._idle_since: dict[str, float] = {}  # when each model became idle; infinite while it has running or queued requests
+        self._idle_since: dict[Replica, float] = {}  # when each model became idle; infinite while it has running or queued requests
 
-    def update(self, state: WorkerState, now: float) -> AbstractSet[str]:
-        """Apply a worker report and return the models to publish as in use."""
-        idle_since: dict[str, float] = {}
-        for name, status in by_replica(state.models).items():
+    def update(self, state: WorkerState, now: float) -> AbstractSet[Replica]:
+        """Apply a worker report and return the replicas to publish as in use."""
+        idle_since: dict[Replica, float] = {}
+        for status in all_replicas(state.models):
+            replica = status.replica
             if not status.is_ready:
                 continue
             if status.in_flight or status.queued:
-                if name in self._idle_since or not _has_short_requests(state, model_of(name)):
-                    idle_since[name] = math.inf
-            elif name in self._idle_since:
-                at = min(now, self._idle_since[name])
+                if replica in self._idle_since or not _has_short_requests(state, status.name):
+                    idle_since[replica] = math.inf
+            elif replica in self._idle_since:
+                at = min(now, self._idle_since[replica])
                 if now - at < IDLE_AFTER_S:
-                    idle_since[name] = at
+                    idle_since[replica] = at
         self._idle_since = idle_since
         return idle_since.keys()
 
@@ -85,7 +86,7 @@ class ReplicaRequests:
     """Throttles gossip about how a worker's requests are divided among the replicas of one model. The load record has only their total."""
 
     def __init__(self) -> None:
-        self.counts: Mapping[str, int] = {}
+        self.counts: Mapping[Replica, int] = {}
         self._counted_at = -math.inf
 
     def update(self, state: WorkerState, now: float) -> bool:
@@ -93,7 +94,7 @@ class ReplicaRequests:
         if now - self._counted_at < REPLICA_REQUESTS_EVERY_S:
             return False
         before = self.counts
-        self.counts = {each.name: each.in_flight + each.queued for status in state.models.values() for each in status.replicas}
+        self.counts = {each.replica: each.in_flight + each.queued for status in state.models.values() for each in status.replicas}
         if self.counts != before:
             self._counted_at = now
         return self.counts != before
@@ -138,11 +139,11 @@ class Publisher:
         self._counted_at = -math.inf
         self._counts: CacheCounters | None = None  # as last published
         self._timed_at = -math.inf
-        self._timings: Mapping[str, ModelTiming] | None = None  # as last published
+        self._timings: Mapping[ModelOrReplica, ModelTiming] | None = None  # as last published
         self.sidecar = SidecarRecord()  # empty until the gRPC server has started
         self._demand_published_at = -math.inf
         self._models_in_use = ModelsInUse()
-        self._in_use: AbstractSet[str] = frozenset()
+        self._in_use: AbstractSet[Replica] = frozenset()
         self._pools = PublishedPools()
         self._replica_requests = ReplicaRequests()
         self._conversations = ConversationRecords()

@@ -12,9 +12,9 @@ from typing import Any, Final
 from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.models.tiers import UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
+from roost.cluster.replica import ModelOrReplica, Replica, model_of, to_wire_name
 from roost.cluster.report_fields import gossiped_values
 from roost.cluster.values import value
 from roost.cluster.worker_state import (
@@ -137,7 +137,7 @@ def load_of(state: WorkerState, liveness: Liveness) -> Load:
 
 
 def records_of(
-    state: WorkerState, liveness: Liveness, catalogue: tuple[CatalogueModel, ...] | None, in_use: AbstractSet[str] = frozenset()
+    state: WorkerState, liveness: Liveness, catalogue: tuple[CatalogueModel, ...] | None, in_use: AbstractSet[Replica] = frozenset()
 ) -> dict[str, Record]:
     """Convert a worker's slow-changing state to key-value records for gossip. `in_use` names the models that are serving requests."""
     published = catalogue if catalogue is not None and len(catalogue) <= MAX_PUBLISHED_CATALOGUE else None
@@ -152,20 +152,22 @@ def records_of(
     records.update((CATALOGUE + model.name, model) for model in published or ())
     if liveness is not Liveness.DEAD:
         records.update((MODEL + status.name, published_status(status, in_use, state.slots)) for status in _models_to_publish(state))
-        records.update((FAILING + name, each) for name, each in _failures_to_publish(state))
-        records.update((STORED + name, state.stored[name]) for name in _stored_to_publish(state.stored))
+        records.update((FAILING + to_wire_name(name), each) for name, each in _failures_to_publish(state))
+        records.update((STORED + to_wire_name(name), state.stored[name]) for name in _stored_to_publish(state.stored))
     if state.fetch_rates != UNMEASURED_RATES:
         records[RATES] = state.fetch_rates
     timings = sorted(state.timings, key=lambda name: model_of(name) not in state.models)
-    records.update((TIMING + name, state.timings[name]) for name in timings[:MAX_PUBLISHED_TIMINGS])
+    records.update((TIMING + to_wire_name(name), state.timings[name]) for name in timings[:MAX_PUBLISHED_TIMINGS])
     return records
 
 
-def replica_records(state: WorkerState, in_use: AbstractSet[str], requests: Mapping[str, int]) -> dict[str, Record]:
+def replica_records(state: WorkerState, in_use: AbstractSet[Replica], requests: Mapping[Replica, int]) -> dict[str, Record]:
     """Return the records of the replicas of models that have further ones. Their `in_flight` is their count in `requests`."""
     replicas = [replica for status in _models_to_publish(state) for replica in status.replicas][:MAX_PUBLISHED_REPLICAS]
     statuses = [published_status(each, in_use, state.slots) for each in replicas]
-    return {REPLICA + each.name: replace(each, in_flight=requests.get(each.name) or each.in_flight) for each in statuses}
+    return {
+        REPLICA + to_wire_name(each.replica.key): replace(each, in_flight=requests.get(each.replica) or each.in_flight) for each in statuses
+    }
 
 
 def pool_records(pools: Sequence[MemoryPool]) -> dict[str, Record]:
@@ -187,22 +189,22 @@ def _models_to_publish(state: WorkerState) -> list[ModelStatus]:
     return sorted(state.models.values(), key=lambda status: (not status.is_ready, status.name))[:MAX_PUBLISHED_MODELS]
 
 
-def _stored_to_publish(stored: Mapping[str, StoredModel]) -> list[str]:
+def _stored_to_publish(stored: Mapping[ModelOrReplica, StoredModel]) -> list[ModelOrReplica]:
     """Choose which of a worker's stored models to gossip if there are too many. Sleeping and downloading models come first."""
     if len(stored) <= MAX_PUBLISHED_STORED:
         return list(stored)
-    return heapq.nsmallest(MAX_PUBLISHED_STORED, stored, key=lambda name: (_STORED_ORDER[stored[name].tier], name))
+    return heapq.nsmallest(MAX_PUBLISHED_STORED, stored, key=lambda name: (_STORED_ORDER[stored[name].tier], str(name)))
 
 
-def _failures_to_publish(state: WorkerState) -> list[tuple[str, ModelFailure]]:
+def _failures_to_publish(state: WorkerState) -> list[tuple[ModelOrReplica, ModelFailure]]:
     """Return the most recent model failures that affect scheduling, up to MAX_PUBLISHED_FAILURES."""
     last = [(name, each) for name, each in state.failing.items() if strikes(each)][-MAX_PUBLISHED_FAILURES:]
     return [(name, replace(each, why=each.why[:MAX_FAILURE_TEXT])) for name, each in last]
 
 
-def published_status(status: ModelStatus, in_use: AbstractSet[str], slots: int) -> ModelStatus:
+def published_status(status: ModelStatus, in_use: AbstractSet[Replica], slots: int) -> ModelStatus:
     """Return a model's status in the form that is gossiped. Request counts change too fast, so `in_flight` is reduced to 0 or 1."""
-    ready_in_s, in_flight = round(status.ready_in_s, 1), int(any(each.name in in_use for each in replicas_of(status)))
+    ready_in_s, in_flight = round(status.ready_in_s, 1), int(any(each.replica in in_use for each in replicas_of(status)))
     return ModelStatus(
         status.name,
         status.phase,
@@ -218,6 +220,7 @@ def published_status(status: ModelStatus, in_use: AbstractSet[str], slots: int) 
         work=published_work(status.work),
         is_lone=status.is_lone,
         overdue_s=round(status.overdue_s, 1),
+        number=status.number,
     )
 
 

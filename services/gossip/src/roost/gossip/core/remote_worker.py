@@ -10,10 +10,10 @@ from roost.cluster.conversations import NO_CONVERSATIONS, HeldConversation
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pool_checks import MAX_POOLS, check_pools
 from roost.cluster.memory.pools import Footprint, FreeMemory, Holding, MemoryPool
-from roost.cluster.models.replica_names import model_of
-from roost.cluster.models.replicas import by_model, by_replica
+from roost.cluster.models.replicas import all_replicas, by_model, find_replica
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
 from roost.cluster.names import check_model_name
+from roost.cluster.replica import ModelOrReplica, Replica, as_replica, from_wire_name
 from roost.cluster.report_fields import GOSSIPED, state_copier
 from roost.cluster.values import value
 from roost.cluster.worker_state import (
@@ -77,7 +77,7 @@ class RemoteReport:
     liveness: Liveness
     demand: Rates = ()
 
-    def with_load(self, load: Load, *, timestamp: float, loading_for_s: Mapping[str, float], has_catalogue: bool = True) -> WorkerState:
+    def with_load(self, load: Load, *, timestamp: float, loading_for_s: Mapping[Replica, float], has_catalogue: bool = True) -> WorkerState:
         """Return the remote worker's full state, by adding its latest queue depth, busy slots and GPU utilization (`load`).
 
         `loading_for_s` says how long each loading replica has been seen loading. With `has_catalogue=False`, the result omits the list of
@@ -89,39 +89,32 @@ class RemoteReport:
         if any(each.replicas for each in models.values()):
             models = _with_replicas_now(models, load, loading_for_s)
         elif loading_for_s:
-            models = _advance_loads(models, loading_for_s, blocked)
+            queued = blocked // len(loading_for_s)
+            models = {**models, **{each.model: _advanced(models[each.model], seconds, queued) for each, seconds in loading_for_s.items()}}
         elif blocked:
             models = _with_full_models(models, load.busy_slots, blocked)
         catalogue = state.catalogue if has_catalogue else None
         return _with_load(state, models, load.queue_depth, load.busy_slots, load.gpu_utilization, load.is_draining, timestamp, catalogue)
 
 
-def _with_replicas_now(models: Mapping[str, ModelStatus], load: Load, loading_for_s: Mapping[str, float]) -> Mapping[str, ModelStatus]:
+def _with_replicas_now(models: Mapping[str, ModelStatus], load: Load, loading_for_s: Mapping[Replica, float]) -> Mapping[str, ModelStatus]:
     """Bring the models of a worker with further replicas up to date. Those have their own counts, which the newer total bounds."""
-    replicas = by_replica(models)
-    if loading_for_s:
-        replicas = _advance_loads(replicas, loading_for_s, 0)
-    counted = {each.name: each.in_flight for status in models.values() for each in status.replicas}
+    current = {each.replica: each for each in all_replicas(models)}
+    for replica, seconds in loading_for_s.items():
+        current[replica] = _advanced(current[replica], seconds, 0)
+    counted = {each.replica: each.in_flight for status in models.values() for each in status.replicas}
     share = min(1.0, (load.busy_slots + load.queue_depth) / max(1, sum(counted.values())))
-    current = dict(replicas)
-    for name, count in counted.items():
-        status, requests = replicas[name], math.ceil(share * count)
+    for replica, count in counted.items():
+        status, requests = current[replica], math.ceil(share * count)
         running = min(requests, status.max_parallel or requests) if status.is_ready else 0
-        current[name] = replace(status, in_flight=running, queued=requests - running)
-    return by_model(current)
+        current[replica] = replace(status, in_flight=running, queued=requests - running)
+    return by_model(current.values())
 
 
-def _advance_loads(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waiting: int) -> Mapping[str, ModelStatus]:
-    """Estimate the progress of a remote worker's model loads since they were gossiped.
-
-    Each model's time left drops by its seconds in `by_s`, unless it is overdue. The `waiting` requests are divided evenly among them.
-    """
-    advanced, queued = dict(models), waiting // len(by_s)
-    for name, seconds in by_s.items():
-        status = models[name]
-        ready_in_s = status.ready_in_s if status.overdue_s else max(MIN_READY_IN_S, status.ready_in_s - seconds)
-        advanced[name] = replace(status, queued=queued, ready_in_s=ready_in_s)
-    return advanced
+def _advanced(status: ModelStatus, loading_for_s: float, queued: int) -> ModelStatus:
+    """Estimate the progress of a remote worker's load since it was gossiped. Its time left drops, unless it is overdue."""
+    ready_in_s = status.ready_in_s if status.overdue_s else max(MIN_READY_IN_S, status.ready_in_s - loading_for_s)
+    return replace(status, queued=queued, ready_in_s=ready_in_s)
 
 
 def _with_full_models(models: Mapping[str, ModelStatus], running: int, waiting: int) -> Mapping[str, ModelStatus]:
@@ -132,17 +125,13 @@ def _with_full_models(models: Mapping[str, ModelStatus], running: int, waiting: 
     return {**models, **{each.name: replace(each, in_flight=each.max_parallel, queued=waiting // len(full)) for each in full}}
 
 
-def _models_with_known_gpus(models: Mapping[str, ModelStatus], pool_count: int) -> Mapping[str, ModelStatus]:
-    """Return a remote worker's loaded models, omitting a model's per-GPU memory use until its GPUs' details arrive by gossip."""
-    unplaced = {
-        name: replace(status, footprint=None)
-        for name, status in models.items()
-        if status.footprint is not None and _lacks_pool(status.footprint, pool_count)
-    }
-    return {**models, **unplaced} if unplaced else models
+def _with_known_gpus(status: ModelStatus, pool_count: int) -> ModelStatus:
+    """Return a remote worker's replica, omitting its per-GPU memory use until its GPUs' details arrive by gossip."""
+    is_unplaced = status.footprint is not None and _lacks_pool(status.footprint, pool_count)
+    return replace(status, footprint=None) if is_unplaced else status
 
 
-def _stored_with_known_gpus(stored: Mapping[str, StoredModel], pool_count: int) -> Mapping[str, StoredModel]:
+def _stored_with_known_gpus(stored: Mapping[ModelOrReplica, StoredModel], pool_count: int) -> Mapping[ModelOrReplica, StoredModel]:
     """Return a remote worker's stored models, omitting a model's per-GPU memory use until its GPUs' details arrive by gossip."""
     unplaced = {
         name: model._replace(footprint=None)
@@ -181,6 +170,7 @@ class RemoteWorker:
         self._tables: dict[str, dict[str, Record]] = {prefix: {} for prefix in _KINDS}
         self._catalogue: tuple[CatalogueModel, ...] = ()
         self._demand: Rates = ()
+        self._timings: dict[ModelOrReplica, Record] = {}
         self._conversations = NO_CONVERSATIONS
 
     def update(self, keys: Mapping[str, bytes]) -> RemoteReport | None:
@@ -191,6 +181,8 @@ class RemoteWorker:
         if CATALOGUE in changed:
             catalogue = cast("dict[str, CatalogueModel]", changed[CATALOGUE])
             self._catalogue = tuple([catalogue[name] for name in sorted(catalogue)])
+        if TIMING in changed:
+            self._timings = self._by_subject(TIMING)
         if DEMAND in changed:
             demand = cast("dict[str, DemandRecord]", changed[DEMAND])
             self._demand = tuple([(model, each.rate_per_s) for model, each in demand.items()][:MAX_PUBLISHED_DEMAND])
@@ -227,17 +219,26 @@ class RemoteWorker:
         pools = tuple([table[str(at)] for at in range(min(count, MAX_POOLS)) if str(at) in table])
         return pools if len(pools) == count else ()
 
+    def _by_subject(self, prefix: str) -> dict[ModelOrReplica, Record]:
+        return {from_wire_name(name): record for name, record in self._tables[prefix].items()}
+
+    def _replicas(self) -> list[ModelStatus]:
+        """Return the status of each replica. Only a model with further replicas has a record for each, beside that of their sum."""
+        models = cast("dict[str, ModelStatus]", self._tables[MODEL]).values()
+        replicas = cast("dict[str, ModelStatus]", self._tables[REPLICA]).values()
+        replicated = {each.name for each in replicas}
+        return [*[each for each in models if each.name not in replicated], *replicas]
+
     def _state(self, worker: WorkerRecord) -> WorkerState:
-        models, failing = cast("dict[str, ModelStatus]", self._tables[MODEL]), cast("dict[str, ModelFailure]", self._tables[FAILING])
+        failing = cast("dict[ModelOrReplica, ModelFailure]", self._by_subject(FAILING))
         counters = self._tables[COUNTERS].get("")
         pools = self._pools(worker.pools) if worker.pools else ()
-        if replicas := cast("dict[str, ModelStatus]", self._tables[REPLICA]):
-            replicated = set(map(model_of, replicas))
-            models = {name: status for name, status in models.items() if name not in replicated} | replicas
-        placed = _models_with_known_gpus(models, len(pools))
-        stored = _stored_with_known_gpus(cast("dict[str, StoredModel]", self._tables[STORED]), len(pools))
-        sleeping = [model for name, model in stored.items() if model.tier is StorageTier.ASLEEP and name not in models]
-        in_memory: list[ModelStatus | StoredModel] = [*placed.values(), *sleeping]
+        replicas = [_with_known_gpus(each, len(pools)) for each in self._replicas()]
+        models = by_model(replicas)
+        stored = _stored_with_known_gpus(cast("dict[ModelOrReplica, StoredModel]", self._by_subject(STORED)), len(pools))
+        asleep = [(as_replica(name), model) for name, model in stored.items() if model.tier is StorageTier.ASLEEP]
+        sleeping = [model for replica, model in asleep if find_replica(models, replica) is None]
+        in_memory: list[ModelStatus | StoredModel] = [*replicas, *sleeping]
         if pools:
             pools = _with_used_bytes(pools, in_memory)
             check_pools(pools)
@@ -245,10 +246,10 @@ class RemoteWorker:
         is_complete = worker.catalogue_models == len(self._catalogue) and worker.pools == len(pools)
         return WorkerState(
             self._node_id,
-            by_model(placed),
+            models,
             **dict(zip(GOSSIPED, worker.scalars, strict=True)),
             memory_used_bytes=sum([model.size_bytes for model in in_memory]),
-            timings=cast("dict[str, ModelTiming]", self._tables[TIMING]),
+            timings=cast("dict[ModelOrReplica, ModelTiming]", self._timings),
             gpu_source=worker.gpu_source,
             catalogue=self._catalogue if is_complete else None,
             failing=dict(islice(failing.items(), MAX_FAILING)) if failing else NOTHING_FAILS,

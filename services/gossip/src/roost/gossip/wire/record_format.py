@@ -1,6 +1,7 @@
 """Convert the values of a sidecar's gossiped keys to and from protobuf. Decoding raises only InvalidField."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from google.protobuf.message import DecodeError, Message
@@ -10,6 +11,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pool_checks import MAX_POOLS
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import FetchRates, StoredModel
+from roost.cluster.replica import as_replica, from_wire_name
 from roost.cluster.report_fields import GOSSIPED, WIRE_NAMES
 from roost.cluster.worker_state import CatalogueModel, GpuSource, Liveness, ModelFailure, ModelStatus, ModelTiming
 from roost.gossip.core.records import (
@@ -146,9 +148,10 @@ def record_from_bytes(key: str, data: bytes) -> Record | None:
 
 def _residency(data: bytes, name: str) -> ModelStatus:
     message = gossip_pb2.ResidencyRecord.FromString(data)
-    return model_from_wire(
+    replica = as_replica(from_wire_name(name))
+    status = model_from_wire(
         messages_pb2.ModelStatus(
-            name=name,
+            name=replica.model,
             phase=message.phase,
             size_bytes=message.size_bytes,
             pinned=message.pinned,
@@ -165,6 +168,7 @@ def _residency(data: bytes, name: str) -> ModelStatus:
         ),
         MAX_POOLS,  # the worker's own number is in another record
     )
+    return status if replica.number == 1 else replace(status, number=replica.number)
 
 
 def _pool(data: bytes, _name: str) -> MemoryPool:

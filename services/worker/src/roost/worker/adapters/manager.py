@@ -14,8 +14,8 @@ from typing import Final
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.model_spec import AdapterFile, ModelSpec
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import StorageTier, StoredModel
+from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
@@ -62,9 +62,9 @@ class AdapterManager:
         async with self._choosing[base.name]:
             self._listed.setdefault(base.name, NO_ADAPTERS)
             if base.has_file and self._core.cache.find_any(base.name) is CacheResult.COLD_START:
-                await self._choose(base.name, wanted)
+                await self._choose(Replica(base.name), wanted)
 
-    async def acquire(self, spec: ModelSpec, replica: str = "") -> AdapterModel | None:
+    async def acquire(self, spec: ModelSpec, replica: Replica) -> AdapterModel | None:
         """Make a LoRA adapter ready in a replica of its base model, by default the first. The caller must `release` the handle.
 
         Return None if the base model's server must restart to add the adapter.
@@ -74,10 +74,10 @@ class AdapterManager:
         self._listed.setdefault(spec.base, NO_ADAPTERS)
         try:
             file = await self._file_of(spec, may_download=True)
-            if file is None or (model := self._loaded_base(replica or spec.base)) is None:
+            if file is None or (model := self._loaded_base(replica)) is None:
                 raise EngineFailed(spec.name, f"its base model {spec.base} is no longer loaded")
             if (adapter := await model.acquire_adapter(file)) is None:
-                await self._prepare_restart(spec, file, replica or spec.base)
+                await self._prepare_restart(spec, file, replica)
         except ModelLoadFailed as error:
             self._record_failure(error)
             raise
@@ -104,19 +104,19 @@ class AdapterManager:
 
     async def _file_of(self, spec: ModelSpec, *, may_download: bool) -> AdapterFile | None:
         known, weights = self._used.pop(spec.name, None), self._host.weights
-        if known is None or known[0] is not spec or self._files.is_replaced(spec.name) or weights.is_outdated(spec.name):
+        if known is None or known[0] is not spec or self._files.is_replaced(spec.name) or weights.is_outdated(Replica(spec.name)):
             await weights.prepare(spec.name)
             pinned = weights.pinned(spec)
             file = await self._files.check(pinned, self._catalogue.get(spec.base), may_download=may_download)
             if file is None:
                 return None
-            await weights.confirm(pinned, spec.name)
+            await weights.confirm(pinned, Replica(spec.name))
             known = spec, file
             self._unloaded.pop(spec.name, None)
         self._used[spec.name] = known
         return known[1]
 
-    async def _prepare_restart(self, spec: ModelSpec, file: AdapterFile, replica: str) -> None:
+    async def _prepare_restart(self, spec: ModelSpec, file: AdapterFile, replica: Replica) -> None:
         base = self._catalogue.get(spec.base)
         if base.has_file:
             if file.size_bytes > (free_bytes := self._free_bytes(base)):
@@ -125,13 +125,13 @@ class AdapterManager:
             async with self._choosing[base.name]:
                 await self._choose(replica, spec.name)
 
-    async def _choose(self, replica: str, wanted: str) -> None:
+    async def _choose(self, replica: Replica, wanted: str) -> None:
         """Choose the LoRA adapters that a replica of a base model will start with, within its adapter limit and the free memory.
 
         Adapters that requests wait for come first, then the most recently used, then all others.
         """
         self._forget_removed()
-        name = model_of(replica)
+        name = replica.model
         base, chosen = self._catalogue.get(name), list[AdapterFile]()
         limit, free_bytes = int(base.options.get("max_adapters", DEFAULT_START_ADAPTERS)), self._free_bytes(base)
         specs = {spec.name: spec for spec in self._catalogue.adapters_of(name) if self._unloaded.get(spec.name) is not spec}
@@ -164,13 +164,13 @@ class AdapterManager:
             self._used.pop(name, None)
             self._unloaded.pop(name, None)
 
-    def _loaded_base(self, name: str) -> ServesAdapters | None:
-        residency = self._core.cache.get(name)
+    def _loaded_base(self, replica: Replica) -> ServesAdapters | None:
+        residency = self._core.cache.get(replica)
         model = self._host.model_of(residency) if residency is not None and residency.stage is Stage.READY else None
         return model if isinstance(model, ServesAdapters) else None
 
     def _loaded_replicas(self, base: str) -> list[ServesAdapters]:
-        return [model for name in self._core.cache.replica_names(base) if (model := self._loaded_base(name)) is not None]
+        return [model for replica in self._core.cache.replicas_of(base) if (model := self._loaded_base(replica)) is not None]
 
     def _record_failure(self, error: ModelLoadFailed) -> None:
         log.warning("adapter_load_failed", model=error.name, why=error.why)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from roost.cluster.prefix import COPY_SHARE, MAX_KEEP_S, MIN_COPY_S, MIN_SAVED_TOKENS, SAVED_FOR_S
+from roost.cluster.replica import Replica
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.archive import VERSION, ConversationArchive, Index, archive_root, remove_expired
 from roost.worker.conversations.disk_speed import DiskSpeed
@@ -46,7 +47,7 @@ class LiveSlots(Protocol):
     """The slots of a running server."""
 
     model: str
-    replica: str
+    replica: Replica
 
     def cache_fill(self) -> float | None:
         """Return the share of the KV cache that running requests take, or None if their tokens are not counted."""

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.model_spec import COMMAND, ModelSpec, engine_kind
+from roost.cluster.replica import Replica
 from roost.worker.core.cache.residency import Residency, Stage
 
 MAX_SLOTS: Final = 4096
@@ -20,7 +21,7 @@ class Concurrency(NamedTuple):
 
     slots: int
     cpu_slots: int = 0
-    cpu_models: frozenset[str] = frozenset()
+    cpu_models: frozenset[Replica] = frozenset()
 
 
 def concurrency_of(resident: Iterable[Residency], catalogue: Catalogue) -> Concurrency:
@@ -33,7 +34,7 @@ def concurrency_of(resident: Iterable[Residency], catalogue: Catalogue) -> Concu
             if _has_own_slots(spec, each):
                 own_slots += parallel
             else:
-                on_cpu[each.name] = parallel
+                on_cpu[each.replica] = parallel
     cpu_slots = max([CPU_SLOTS, *on_cpu.values()]) if on_cpu or not own_slots else 0
     return Concurrency(min(MAX_SLOTS, own_slots + cpu_slots), cpu_slots, frozenset(on_cpu))
 

@@ -5,6 +5,7 @@ import itertools
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import EngineFailed, HandedOver, Preempted, RoostError
 from roost.cluster.memory.pools import Holding
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.agent_tasks import TaskTracker
@@ -68,7 +69,7 @@ class JobDispatcher:
 
     def start_on_siblings(self, residency: Residency, most: int, now: float) -> int:
         """Start up to `most` of a replica's queued requests in the free slots of the model's other replicas. Return how many."""
-        siblings = [each for each in self.cache.serving(residency.model) if each.name != residency.name]
+        siblings = [each for each in self.cache.serving(residency.model) if each.replica != residency.replica]
         moved = 0
         for job in self._movable(residency)[:most] if siblings else ():
             if not (free := [each for each in siblings if each.is_serving and self.slots.has_slot_for(each)]):
@@ -82,7 +83,7 @@ class JobDispatcher:
     def move_to_siblings(self, residency: Residency, now: float) -> None:
         """Queue the requests of a replica that cannot start at the model's other replicas, if it has any."""
         for job in self._movable(residency):
-            if serving := [each for each in self.cache.serving(residency.model) if each.name != residency.name]:
+            if serving := [each for each in self.cache.serving(residency.model) if each.replica != residency.replica]:
                 self._move(job, least_busy(serving), now)
 
     def _movable(self, residency: Residency) -> list[Job]:
@@ -94,7 +95,7 @@ class JobDispatcher:
         if old.is_running or old not in self.holders:  # an earlier move has let it start, or got it rejected
             return
         del self.holders[old]
-        acquired = self.cache.acquire(target.name, target.size_bytes, now, tenant=old.tenant, priority=old.priority, need=old.need)
+        acquired = self.cache.acquire(target.replica, target.size_bytes, now, tenant=old.tenant, priority=old.priority, need=old.need)
         job.lease = acquired.lease
         self.holders[job.lease] = job
         self.queue_at(job, target, now)
@@ -103,7 +104,7 @@ class JobDispatcher:
     def queue_at(self, job: Job, target: Residency, now: float) -> None:
         """Move a queued job to the queue of another replica, on which it has taken a lease."""
         self.slots.release(job)
-        job.replica = target.name
+        job.replica = target.replica
         self.slots.admit(job, now, now - (job.waiting_since or job.accepted_at))
 
     def grant(self, now: float) -> None:
@@ -235,9 +236,9 @@ class JobDispatcher:
         self.mark_outdated(job.lease.residency, cause)
         self.requeue(job, now)
 
-    def drop_parked(self, name: str, now: float) -> None:
+    def drop_parked(self, replica: Replica, now: float) -> None:
         """Return the background jobs that wait for a model's restart to their schedulers, so that they do not keep it in use."""
-        for job in [each for each in self.slots.waits.parked if each.replica == name]:
+        for job in [each for each in self.slots.waits.parked if each.replica == replica]:
             self.abort(job, Preempted(), now)
             self.outbox.has_changes = True
 
@@ -246,9 +247,9 @@ class JobDispatcher:
         self.apply_cache_effects(self.cache.restart_idle(residency, now, cause, need, is_frugal=is_frugal))
         self.advance(now)
 
-    def load_unasked(self, name: str, holding: Holding, need: CacheNeed, cause: Cause, now: float) -> None:
+    def load_unasked(self, replica: Replica, holding: Holding, need: CacheNeed, cause: Cause, now: float) -> None:
         """Load a further replica for `need`, although no caller waits for it. Raises ModelTooLarge, NoCapacity."""
-        acquired = self.cache.acquire(name, holding.size_bytes, now, footprint=holding.footprint, need=need)
+        acquired = self.cache.acquire(replica, holding.size_bytes, now, footprint=holding.footprint, need=need)
         acquired.lease.residency.load_cause = cause
         self.apply_cache_effects((HoldReload(acquired.lease), *acquired.effects))
         self.outbox.has_changes = True
@@ -275,12 +276,12 @@ class JobDispatcher:
             residency.is_outdated = residency.is_growing = residency.is_replaced = False
             if is_replaced:
                 if residency.stage is Stage.READY and not (residency.leases or residency.is_fixed):
-                    self.apply_cache_effects(self.cache.unload(residency.name, now, cause).effects)
+                    self.apply_cache_effects(self.cache.unload(residency.replica, now, cause).effects)
             elif residency.stage is Stage.READY and residency.leases:
                 spec = self._catalogue.get(residency.model)
                 self.apply_cache_effects(self.cache.restart(residency, now, cause))
                 holding = Holding(spec.memory_bytes, spec.footprint)
-                self.apply_cache_effects(self.cache.resize(residency.name, holding, now, is_for_next=True))
+                self.apply_cache_effects(self.cache.resize(residency.replica, holding, now, is_for_next=True))
 
     def _complete_preloads(self, now: float) -> None:
         ready = [each for each in self.preloads if each.lease.residency.stage is Stage.READY and not each.lease.residency.is_outdated]

@@ -5,6 +5,7 @@ from typing import NamedTuple, Protocol
 
 from roost.cluster.conversations import HeldConversation
 from roost.cluster.prefix import NO_TEXT, PromptHashes, TextBytes
+from roost.cluster.replica import Replica
 from roost.cluster.tracking.run_times import RunEstimate
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import NO_TENANT, Tenant
@@ -36,7 +37,7 @@ class IncomingRequest(Protocol):
     @property
     def waited_for_load(self) -> bool: ...
     @property
-    def spare_copies(self) -> tuple[str, ...]: ...
+    def spare_copies(self) -> tuple[Replica, ...]: ...
     @property
     def can_reroute(self) -> bool: ...
     @property
@@ -71,7 +72,7 @@ class JobDeadline:
 class Job:
     """A request that the worker has accepted, and that is queued or running. Times are monotonic seconds."""
 
-    model: str  # for a LoRA adapter, the base model
+    replica: Replica  # that it runs on or waits for; for a LoRA adapter, of the base model
     priority: int
     accepted_at: float
     cache_result: CacheResult
@@ -114,12 +115,12 @@ class Job:
     has_failed: bool = False  # its server has rejected or failed it; likewise
     prompt: OpenPrompt | None = None  # unless it is short; set before it runs
     held_id: int = -1  # of its conversation in the worker's reports, once it runs
-    replica: str = ""  # the name of the model's replica that it runs on or waits for; by default the first
     lost_share: float = 0.0  # of its prefill, which repeats what its server has evicted; set once it runs
     has_begun: bool = False  # it has gone to that replica's server, so it cannot move to another
 
-    def __post_init__(self) -> None:
-        self.replica = self.replica or self.model
+    @property
+    def model(self) -> str:
+        return self.replica.model
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -146,10 +147,10 @@ class Preload:
     adapter: str = ""
 
     @property
-    def replica(self) -> str:
-        """The name of the replica that it waits for."""
-        name = self.lease.residency.name
-        return self.model if name == self.adapter else name
+    def replica(self) -> Replica:
+        """The replica that it waits for. While it waits for an adapter's download, that is the base model's first."""
+        replica = self.lease.residency.replica
+        return Replica(self.model) if replica.model == self.adapter else replica
 
 
 Holder = Job | Preload

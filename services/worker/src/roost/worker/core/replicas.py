@@ -4,38 +4,38 @@ from collections.abc import Callable, Sequence
 
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import ModelSpec
-from roost.cluster.models.replica_names import replica_name
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency
 
-FindConversation = Callable[[Sequence[str]], str]
-"""Returns which of some replicas has a request's conversation, or ""."""
+FindConversation = Callable[[Sequence[Replica]], Replica | None]
+"""Returns which of some replicas has a request's conversation, or None."""
 
 
 def replica_for(
     cache: ModelCache, spec: ModelSpec, number: int = 0, *, may_start: bool = False, find_conversation: FindConversation | None = None
-) -> str:
-    """Return the name of the replica to use. `number` is the one that was asked for, or 0. Only `may_start` adds a second replica."""
+) -> Replica:
+    """Return the replica to use. `number` is the one that was asked for, or 0. Only `may_start` adds a second replica."""
     if number <= 1 and not cache.has_replicas:
-        return spec.name
-    named = replica_name(spec.name, number)
+        return Replica(spec.name)
+    named = Replica(spec.name, number or 1)
     if number and (cache.find(named) is not CacheResult.COLD_START or (may_start and can_start(cache, spec, named))):
         return named
     serving = cache.serving(spec.name)
-    if len(serving) > 1 and find_conversation is not None and (name := find_conversation([each.name for each in serving])):
-        return name
+    if len(serving) > 1 and find_conversation is not None and (holder := find_conversation([each.replica for each in serving])):
+        return holder
     if serving:
-        return least_busy(serving).name
-    names = cache.replica_names(spec.name)
-    return min(names, key=lambda name: cache.find(name) is CacheResult.COLD_START, default=spec.name)
+        return least_busy(serving).replica
+    replicas = cache.replicas_of(spec.name)
+    return min(replicas, key=lambda each: cache.find(each) is CacheResult.COLD_START, default=Replica(spec.name))
 
 
-def can_start(cache: ModelCache, spec: ModelSpec, name: str) -> bool:
+def can_start(cache: ModelCache, spec: ModelSpec, replica: Replica) -> bool:
     """Return whether a replica is the model's only one, or has GPUs that neither its siblings nor pinned models keep from it."""
-    if name == spec.name and cache.replica_names(spec.name) in ([], [name]):
+    if replica.number == 1 and cache.replicas_of(spec.name) in ([], [replica]):
         return True
-    return spec.can_replicate and cache.fits_beside_pinned(name, Holding(spec.memory_bytes, spec.footprint))
+    return spec.can_replicate and cache.fits_beside_pinned(replica, Holding(spec.memory_bytes, spec.footprint))
 
 
 def least_busy(replicas: Sequence[Residency]) -> Residency:

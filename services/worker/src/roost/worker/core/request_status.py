@@ -39,7 +39,7 @@ def waiting_status(core: WorkerCore, job: Job, now: float) -> RequestStatus:
         ahead = core.slots.ahead(job, now)
         return RequestStatus(GenerationPhase.QUEUED, ahead=ahead, eta_s=core.times.mean_service_s() * (ahead + 1) / core.slots.slots)
     expected_s = core.expected.start_s(residency)
-    if residency.stage is Stage.FETCHING and (fetch := core.tiers.fetches.get(residency.name)) is not None:
+    if residency.stage is Stage.FETCHING and (fetch := core.tiers.fetches.get(residency.model)) is not None:
         fraction = min(MAX_FRACTION, fetch.done_bytes / fetch.total_bytes) if fetch.total_bytes else 0.0
         return RequestStatus(GenerationPhase.LOADING, 0, fraction, fetch.left_s(now) + expected_s, fetch.done_bytes, fetch.total_bytes)
     if residency.stage is not Stage.LOADING:  # still waiting for memory

@@ -11,6 +11,7 @@ Background jobs have a queue of their own, and get the slots that no other job c
 from collections.abc import Callable
 
 from roost.cluster.errors import NoCapacity
+from roost.cluster.replica import Replica
 from roost.placement.queueing.fairness import Tenant, TenantTurns
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.concurrency import MAX_SLOTS, Concurrency
@@ -37,19 +38,19 @@ class Slots:
         self.waits = CacheWaits()
         self.background_queue: dict[Job, None] = {}  # by arrival
         self.background_running: dict[Job, None] = {}  # by start
-        self.background: dict[str, tuple[int, int]] = {}  # the running and queued background jobs of each model that has any
+        self.background: dict[Replica, tuple[int, int]] = {}  # the running and queued background jobs of each model that has any
         self._background_turns = TenantTurns()
         self._cpu_slots = self._cpu_busy = 0
-        self._cpu_models: frozenset[str] = frozenset()
-        self._queued: dict[str, int] = {}
-        self._running: dict[str, int] = {}
-        self._started_at: dict[str, float] = {}  # of each running model's latest job
-        self._changed: dict[str, None] = {}
+        self._cpu_models: frozenset[Replica] = frozenset()
+        self._queued: dict[Replica, int] = {}
+        self._running: dict[Replica, int] = {}
+        self._started_at: dict[Replica, float] = {}  # of each running model's latest job
+        self._changed: dict[Replica, None] = {}
 
     def resize(self, concurrency: Concurrency) -> None:
         """Change the number of slots. Running jobs continue, even if there are now fewer slots than jobs."""
         self.slots, self._cpu_slots, self._cpu_models = concurrency
-        self._cpu_busy = sum([running for model, running in self._running.items() if model in self._cpu_models])
+        self._cpu_busy = sum([running for replica, running in self._running.items() if replica in self._cpu_models])
 
     @property
     def queue_depth(self) -> int:
@@ -66,11 +67,11 @@ class Slots:
         """The number of running and queued jobs."""
         return self.busy + self.queue.depth + len(self.background_queue)
 
-    def mark_changed(self, model: str) -> None:
+    def mark_changed(self, replica: Replica) -> None:
         """Have `take_changed` return a model whose running jobs have got further."""
-        self._changed[model] = None
+        self._changed[replica] = None
 
-    def take_changed(self) -> list[str]:
+    def take_changed(self) -> list[Replica]:
         """Return the models whose running or queued jobs have changed since the last call."""
         if not self._changed:
             return []
@@ -81,20 +82,20 @@ class Slots:
     def depth_by_priority(self) -> tuple[int, ...]:
         return self.queue.depth_by_priority()
 
-    def queued(self, model: str) -> int:
-        return self._queued.get(model, 0)
+    def queued(self, replica: Replica) -> int:
+        return self._queued.get(replica, 0)
 
-    def running(self, model: str) -> int:
-        return self._running.get(model, 0)
+    def running(self, replica: Replica) -> int:
+        return self._running.get(replica, 0)
 
-    def foreground(self, model: str) -> tuple[int, int]:
+    def foreground(self, replica: Replica) -> tuple[int, int]:
         """Count the model's running and queued jobs, without background jobs."""
-        running, queued = self.background.get(model, (0, 0))
-        return self._running.get(model, 0) - running, self._queued.get(model, 0) - queued
+        running, queued = self.background.get(replica, (0, 0))
+        return self._running.get(replica, 0) - running, self._queued.get(replica, 0) - queued
 
-    def position(self, model: str, priority: int, now: float, waited_s: float = 0.0, tenant: Tenant | None = None) -> int:
+    def position(self, replica: Replica, priority: int, now: float, waited_s: float = 0.0, tenant: Tenant | None = None) -> int:
         """Count the queued requests that would run before a new request of this priority, which has already waited `waited_s` seconds."""
-        return self.queue.ahead_of(tenant, model, priority, now, waited_s)
+        return self.queue.ahead_of(tenant, replica, priority, now, waited_s)
 
     @property
     def is_full(self) -> bool:
@@ -133,24 +134,24 @@ class Slots:
 
     def has_slot_for(self, residency: Residency) -> bool:
         """Return whether a request for this model could start now."""
-        is_cpu_busy = residency.name in self._cpu_models and self._cpu_busy >= self._cpu_slots
+        is_cpu_busy = residency.replica in self._cpu_models and self._cpu_busy >= self._cpu_slots
         return self.busy < self.slots and residency.can_run and not is_cpu_busy
 
-    def holders_of(self, residency: Residency) -> dict[str, float]:
+    def holders_of(self, residency: Residency) -> dict[Replica, float]:
         """Return the models whose running jobs leave this one no slot, each with the start of its latest job."""
         if self.has_slot_for(residency) or self.background_running:
             return {}
         if not residency.can_run:
-            return {name: at for name, at in self._started_at.items() if name == residency.name}
+            return {replica: at for replica, at in self._started_at.items() if replica == residency.replica}
         if self.busy >= self.slots:
             return self._started_at
-        return {name: at for name, at in self._started_at.items() if name in self._cpu_models}
+        return {replica: at for replica, at in self._started_at.items() if replica in self._cpu_models}
 
     def holds_slot_of(self, job: Job, residency: Residency) -> bool:
         """Return whether stopping the running `job` would help a request for this model to start."""
         if residency is job.lease.residency:
             return True
-        shares_cpu = job.replica in self._cpu_models and residency.name in self._cpu_models
+        shares_cpu = job.replica in self._cpu_models and residency.replica in self._cpu_models
         return residency.can_run and (shares_cpu or self.busy >= self.slots)
 
     def try_start(self, job: Job, now: float) -> bool:
@@ -235,8 +236,8 @@ class Slots:
         return f"<Slots {self.busy}/{self.slots} busy, {self.queue.depth}/{self.queue_capacity} waiting>"
 
 
-def _decrement(counter: dict[str, int], name: str) -> None:
+def _decrement(counter: dict[Replica, int], replica: Replica) -> None:
     """Decrement a counter and delete it at 0, which keeps the dict bounded."""
-    counter[name] -= 1
-    if not counter[name]:
-        del counter[name]
+    counter[replica] -= 1
+    if not counter[replica]:
+        del counter[replica]

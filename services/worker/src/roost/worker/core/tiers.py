@@ -10,6 +10,7 @@ from types import MappingProxyType
 
 from roost.cluster.errors import NoCapacity
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
+from roost.cluster.replica import ModelOrReplica, Replica
 from roost.cluster.worker_state import CacheResult, CatalogueModel
 from roost.worker.core.cache.model_cache import Acquired
 from roost.worker.core.cache.residency import Lease, Residency, Stage, StartFetch
@@ -53,8 +54,8 @@ class Tiers:
         self.missing: set[str] = set()  # the models that are not on disk
         self._files: dict[str, ModelFiles] = {}
         self._last_marked: dict[str, tuple[CatalogueModel, CatalogueModel]] = {}  # an entry without and with its download size
-        self._in_memory: dict[str, StoredModel] = {}  # sleeping models and loaded adapters
-        self._stored: Mapping[str, StoredModel] | None = NOTHING_STORED
+        self._in_memory: dict[ModelOrReplica, StoredModel] = {}  # sleeping models and loaded adapters
+        self._stored: Mapping[ModelOrReplica, StoredModel] | None = NOTHING_STORED
         self._is_measured = [False, False]
 
     def set_files(self, files: Mapping[str, ModelFiles | None]) -> bool:
@@ -70,7 +71,7 @@ class Tiers:
             self._stored = None
         return bool(changed)
 
-    def set_in_memory(self, name: str, stored: StoredModel | None) -> None:
+    def set_in_memory(self, name: ModelOrReplica, stored: StoredModel | None) -> None:
         """Record the memory held by a model in sleep mode or by a loaded LoRA adapter, for reports to schedulers. None clears the entry."""
         if stored != self._in_memory.get(name):
             self._in_memory.pop(name, None)
@@ -85,7 +86,7 @@ class Tiers:
             if len(self.fetches) >= MAX_FETCHES:
                 raise NoCapacity(f"{MAX_FETCHES} models are already being fetched", 5.0)
             size_bytes = self._files[name].size_bytes
-            residency = Residency(key=0, name=name, size_bytes=0, stage=Stage.FETCHING, load_started_at=now)
+            residency = Residency(key=0, replica=Replica(name), size_bytes=0, stage=Stage.FETCHING, load_started_at=now)
             fetch = self.fetches[name] = Fetch(residency, size_bytes, now, size_bytes / self.rates.hub_bytes_per_s)
             self._stored = None
         lease = Lease(fetch.residency)
@@ -103,10 +104,10 @@ class Tiers:
 
     def end(self, residency: Residency) -> bool:
         """Stop tracking a model's download. Return False if the download was already cancelled."""
-        fetch = self.fetches.get(residency.name)
+        fetch = self.fetches.get(residency.model)
         if fetch is None or fetch.residency is not residency:
             return False
-        del self.fetches[residency.name]
+        del self.fetches[residency.model]
         residency.stage, self._stored = Stage.GONE, None
         return True
 
@@ -123,13 +124,15 @@ class Tiers:
             self.rates, self._is_measured[at] = FetchRates(rates[0], rates[1]), True
 
     @property
-    def stored(self) -> Mapping[str, StoredModel]:
+    def stored(self) -> Mapping[ModelOrReplica, StoredModel]:
         """The storage state of each model, for reports to schedulers: downloading, on disk, or in sleep mode.
 
         Loaded LoRA adapters are listed too. The mapping is cached.
         """
         if self._stored is None:
-            stored = {name: StoredModel(StorageTier.DISK, files.size_bytes) for name, files in self._files.items() if files.is_on_disk}
+            stored: dict[ModelOrReplica, StoredModel] = {
+                name: StoredModel(StorageTier.DISK, files.size_bytes) for name, files in self._files.items() if files.is_on_disk
+            }
             stored.update(
                 {name: StoredModel(StorageTier.FETCHING, each.total_bytes, each.done_bytes) for name, each in self.fetches.items()}
             )

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import WAKE_BYTES_PER_S
 from roost.placement.cost.caches import RESTORE_BYTES_PER_S
 from roost.placement.cost.estimates import NEVER_MEASURED
@@ -26,7 +25,7 @@ class RemainingStart(NamedTuple):
 class TimeEstimates:
     """Estimates each model's load time and request duration from measurements.
 
-    For a model that has never been loaded, the callback `unmeasured_load_s` supplies the load time. A replica's name stands for its model.
+    For a model that has never been loaded, the callback `unmeasured_load_s` supplies the load time.
     """
 
     def __init__(self, catalogue: Catalogue, times: MeasuredTimes, unmeasured_load_s: Callable[[ModelSpec], float]) -> None:
@@ -36,18 +35,17 @@ class TimeEstimates:
 
     def load_s(self, name: str) -> float:
         """Return the expected seconds to load the model. Raises UnknownModel."""
-        model = model_of(name)
-        return self._times.measured_load_s(model) or self._unmeasured_load_s(self._catalogue.get(model))
+        return self._times.measured_load_s(name) or self._unmeasured_load_s(self._catalogue.get(name))
 
     def trial_timeout_s(self, name: str, load_timeout_s: float) -> float:
         """Return after how long a start counts as hung, if there is a safer way to try. It ends well before the load times out."""
-        usual_s = self._times.plain_load_s(model_of(name)) or self.load_s(name)
+        usual_s = self._times.plain_load_s(name) or self.load_s(name)
         return min(TRIAL_SHARE * load_timeout_s, max(MIN_TRIAL_S, TRIAL_LOADS * usual_s))
 
     def start_s(self, residency: Residency) -> float:
         """Return the expected total seconds to make this model ready: its wake-up time if it was asleep, otherwise its load time."""
         if residency.awake is None:
-            return self.load_s(residency.name)
+            return self.load_s(residency.model)
         return self._times.measured_wake_s(residency.model) or residency.awake.size_bytes / WAKE_BYTES_PER_S
 
     def reload_s(self, name: str, residency: Residency | None) -> float:
@@ -69,7 +67,7 @@ class TimeEstimates:
 
     def overdue_after_s(self, name: str) -> float:
         """Return the age at which a request for the model is overdue."""
-        return overdue_after_s(self._times.usual_service_s(model_of(name)))
+        return overdue_after_s(self._times.usual_service_s(name))
 
     def remaining_start(self, residency: Residency, now: float) -> RemainingStart:
         """Return what is left of a load or a wake-up. One that is late is expected to take as much longer again."""
@@ -79,9 +77,9 @@ class TimeEstimates:
 
     def step_s(self, name: str) -> float:
         """Return how long one step of an agent is likely to take."""
-        measured_s = self._times.timings.get(model_of(name), NEVER_MEASURED).service_time_s
+        measured_s = self._times.timings.get(name, NEVER_MEASURED).service_time_s
         return max(measured_s, MEDIAN_STEP_S)
 
     def service_s(self, name: str) -> float:
         """Return the expected seconds that a request for the model holds a slot."""
-        return self._times.expected_service_s(model_of(name))
+        return self._times.expected_service_s(name)

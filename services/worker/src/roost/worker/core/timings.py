@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
+from roost.cluster.replica import ModelOrReplica, model_of
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import SMALL, edited
 from roost.cluster.work import ServerSpeeds, TypicalRequest
@@ -45,25 +46,25 @@ class MeasuredTimes:
     """Keeps moving averages of model load time, prefill time and request duration, for the 256 most recently measured models."""
 
     def __init__(self) -> None:
-        self.log = ChangeLog()
-        self._timings: dict[str, ModelTiming] = {}
-        self._recent: OrderedDict[str, int] = OrderedDict()  # model -> number of samples in its mean, in LRU order
+        self.log = ChangeLog[ModelOrReplica]()
+        self._timings: dict[ModelOrReplica, ModelTiming] = {}
+        self._recent: OrderedDict[ModelOrReplica, int] = OrderedDict()  # model -> number of samples in its mean, in LRU order
         self.priced_with_spare: frozenset[str] = frozenset()  # the models for which a spare is ready
-        self._usual_s: dict[str, float] = {}  # the mean service time, without what was overdue
-        self._times: dict[str, _ModelTimes] = {}
+        self._usual_s: dict[ModelOrReplica, float] = {}  # the mean service time, without what was overdue
+        self._times: dict[ModelOrReplica, _ModelTimes] = {}
         self._now = 0.0  # of the latest measurement or ageing
-        self._snapshot: Mapping[str, ModelTiming] = {}
+        self._snapshot: Mapping[ModelOrReplica, ModelTiming] = {}
         self._snapshot_version = 0
 
     @property
-    def timings(self) -> Mapping[str, ModelTiming]:
+    def timings(self) -> Mapping[ModelOrReplica, ModelTiming]:
         """An immutable snapshot of all models' timings. The same object is returned until the next measurement."""
         if self._snapshot_version != self.log.version:
             self._snapshot = self._timings.copy() if len(self._timings) <= SMALL else self._updated_snapshot()
             self._snapshot_version = self.log.version
         return self._snapshot
 
-    def _updated_snapshot(self) -> Mapping[str, ModelTiming]:
+    def _updated_snapshot(self) -> Mapping[ModelOrReplica, ModelTiming]:
         changed, timings = self.log.since(self._snapshot_version), self._timings
         if changed is None:
             return timings.copy()
@@ -82,12 +83,12 @@ class MeasuredTimes:
         self._usual_s[name] = usual_s + (min(service_time_s, overdue_after_s(usual_s)) - usual_s) / counted
         self._store(name, _after_request(known, mean_s, min(counted, ENOUGH_SAMPLES), known.speeds, known.typical))
 
-    def record_work(self, name: str, speeds: ServerSpeeds, typical: TypicalRequest) -> None:
+    def record_work(self, name: ModelOrReplica, speeds: ServerSpeeds, typical: TypicalRequest) -> None:
         """Record the model's speeds and its typical request, as measured so far."""
         known = self._timings.get(name, UNMEASURED)
         self._store(name, _after_request(known, known.service_time_s, known.service_samples, speeds, typical))
 
-    def forget_requests(self, name: str) -> None:
+    def forget_requests(self, name: ModelOrReplica) -> None:
         """Drop what the model's requests have measured."""
         if (known := self._timings.get(name)) is not None:
             self._recent[name] = 0
@@ -106,7 +107,7 @@ class MeasuredTimes:
         times.plain.add(max(MIN_DURATION_S, load_time_s), self._now)
         self._store(name, self._with_times(name))
 
-    def _times_of(self, name: str, now: float) -> _ModelTimes:
+    def _times_of(self, name: ModelOrReplica, now: float) -> _ModelTimes:
         self._now = max(self._now, now)
         return self._times.setdefault(name, _ModelTimes())
 
@@ -127,7 +128,7 @@ class MeasuredTimes:
     @property
     def timed_with_spare(self) -> Collection[str]:
         """The models whose load time from a spare is known."""
-        return [name for name, times in self._times.items() if times.spare.samples]
+        return [model_of(name) for name, times in self._times.items() if times.spare.samples]
 
     def price_with_spare(self, names: frozenset[str]) -> None:
         """Set the models for which a spare is ready."""
@@ -135,7 +136,7 @@ class MeasuredTimes:
         for name in sorted(changed):
             self._update_times(name)
 
-    def _with_times(self, name: str) -> ModelTiming:
+    def _with_times(self, name: ModelOrReplica) -> ModelTiming:
         known = self._timings.get(name, UNMEASURED)
         if (times := self._times.get(name)) is None:
             return known
@@ -150,7 +151,7 @@ class MeasuredTimes:
             prompt_token_s=times.prefill.at(now),
         )
 
-    def _update_times(self, name: str) -> None:
+    def _update_times(self, name: ModelOrReplica) -> None:
         if (timing := self._with_times(name)) != self._timings.get(name, UNMEASURED):
             self._store(name, timing)
 
@@ -228,7 +229,7 @@ class MeasuredTimes:
         measured = [timing.service_time_s for timing in self._timings.values() if timing.service_time_s > 0]
         return sum(measured) / len(measured) if measured else UNMEASURED_SERVICE_S
 
-    def _store(self, name: str, timing: ModelTiming) -> None:
+    def _store(self, name: ModelOrReplica, timing: ModelTiming) -> None:
         self._timings[name] = timing
         self._recent.setdefault(name, 0)
         self._recent.move_to_end(name)

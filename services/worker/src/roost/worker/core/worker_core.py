@@ -23,9 +23,9 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import HandedOver
 from roost.cluster.memory.pools import MemoryPool
-from roost.cluster.models.replica_names import model_of, number_of, numbered, split_replica
 from roost.cluster.models.tiers import StoredModel
 from roost.cluster.prefix import PromptHashes
+from roost.cluster.replica import ModelOrReplica, Replica
 from roost.cluster.work import ModelWork
 from roost.cluster.worker_state import CatalogueModel, PromptCacheUse
 from roost.worker.core.admission.arrivals import JobArrivals
@@ -100,7 +100,7 @@ class WorkerCore:
         capacity: Capacity,
         *,
         unmeasured_load_s: Callable[[ModelSpec], float],
-        options_of: Callable[[str], ModelOptions | None] = lambda _: None,
+        options_of: Callable[[Replica], ModelOptions | None] = lambda _: None,
         kv_inventory: KvInventory | None = None,
         remedy_of: RemedyOf | None = None,
     ) -> None:
@@ -111,7 +111,7 @@ class WorkerCore:
         self._ages_at = -math.inf
         self._is_stopping = False
         self._leaving: set[str] = set()  # the models and adapters whose requests migrate ahead of that time
-        self._migrating_models: Counter[str] = Counter()  # models being unloaded with migration
+        self._migrating_models: Counter[ModelOrReplica] = Counter()  # models being unloaded with migration
         self.times = MeasuredTimes()
         self.conversations = ConversationTracker(self.times, kv_inventory)
         self.work = WorkTracker(self.times)
@@ -122,7 +122,7 @@ class WorkerCore:
             capacity.slots or CPU_SLOTS,
             queue_capacity=capacity.queue_capacity,
             aging_s=capacity.aging_s,
-            service_s=lambda name: self.times.expected_service_s(model_of(name)),
+            service_s=self.times.expected_service_s,
         )
         self.expected = TimeEstimates(catalogue, self.times, unmeasured_load_s)
         victims = EVICTIONS[capacity.eviction](self.expected.load_s, capacity.memory_bytes)
@@ -133,13 +133,13 @@ class WorkerCore:
             keeps=self._is_kept,
             pools=capacity.pools,
             max_sleepers=capacity.max_sleepers,
-            port_of=lambda name: catalogue.get(name).fixed_port if name in catalogue else 0,
+            port_of=self._port_of,
             aging_s=capacity.aging_s,
             protect_s=capacity.protect_s,
             models=SizedModels(catalogue, options_of, self.expected.load_s),
-            tasks_of=lambda name, now: self.tasks.unfinished(model_of(name), now),
+            tasks_of=lambda replica, now: self.tasks.unfinished(replica.model, now),
             remedy_of=remedy_of,
-            overdue_after_s=self.expected.overdue_after_s,
+            overdue_after_s=lambda replica: self.expected.overdue_after_s(replica.model),
         )
         assert self.cache.sizer is not None  # noqa: S101 - it was given the models
         self.sizer = self.cache.sizer
@@ -188,9 +188,9 @@ class WorkerCore:
         return self._arrivals.arrive(request, now, waited_s, time_left_s, max_tokens, need, step, choose)
 
     def _large_enough(
-        self, choose: Callable[[ModelSpec], str] | None, need: CacheNeed, now: float, spec: ModelSpec, *, may_start: bool
-    ) -> str:
-        return self.growth.replica_for(spec.name if choose is None else choose(spec), need, now, may_start=may_start)
+        self, choose: Callable[[ModelSpec], Replica] | None, need: CacheNeed, now: float, spec: ModelSpec, *, may_start: bool
+    ) -> Replica:
+        return self.growth.replica_for(Replica(spec.name) if choose is None else choose(spec), need, now, may_start=may_start)
 
     def reject_decision(self, decision_id: str) -> None:
         """Queue a notice to the scheduler that a request was rejected on arrival.
@@ -290,19 +290,19 @@ class WorkerCore:
         job.must_finish = must_finish
         self._dispatcher.advance(now)
 
-    def reroute(self, name: str, requests: int, now: float) -> int:
+    def reroute(self, name: ModelOrReplica, requests: int, now: float) -> int:
         """Send up to `requests` of the model's queued requests back to their clients to try other workers, from the head of the queue.
 
         Those that another replica here can start at once go there instead. Return how many were re-routed. Raises UnknownModel.
         """
         _, replicas = self.commands.replicas_named(name)
-        for residency in [each for each in self.cache.resident if each.name in replicas]:
+        for residency in [each for each in self.cache.resident if each.replica in replicas]:
             moved = self._dispatcher.start_on_siblings(residency, requests, now)
             self._outbox.has_changes |= moved > 0
             requests -= moved
         jobs = [job for job in self.jobs() if job.replica in replicas and job.granted_at is None]
-        loading = [each for each in self.cache.resident if each.name in replicas and each.stage is Stage.LOADING]
-        overdue = {each.name for each in loading if self.expected.remaining_start(each, now).is_overdue}
+        loading = [each for each in self.cache.resident if each.replica in replicas and each.stage is Stage.LOADING]
+        overdue = {each.replica for each in loading if self.expected.remaining_start(each, now).is_overdue}
         waiting = [job for job in jobs if job.can_reroute or (job.replica in overdue and job.can_leave_overdue_load)]
         rerouted = sorted(waiting, key=lambda job: (self.slots.ahead(job, now), job.number))[:requests]
         for job in rerouted:
@@ -326,7 +326,7 @@ class WorkerCore:
 
     def expect_load(self, name: str) -> None:
         """Pass on a scheduler's notice that the model is to be loaded next. Raises UnknownModel."""
-        spec = self.catalogue.get(model_of(name))
+        spec = self.catalogue.get(name)
         self._outbox.effects.append(ExpectLoad(spec.base or spec.name))
 
     # --- draining and migration ---
@@ -356,11 +356,9 @@ class WorkerCore:
         self._leaving = {job.adapter or job.model for job in jobs} - staying
 
     @contextmanager
-    def migrating(self, name: str) -> Iterator[None]:
+    def migrating(self, name: ModelOrReplica) -> Iterator[None]:
         """Make the requests for model `name` migrate to other workers while the `with` block unloads it. Raises UnknownModel."""
-        model, number = split_replica(name)
-        model = self.catalogue.get(model).name
-        name = numbered(model, number) if number else model
+        name = self.commands.resolve(name)
         self._migrating_models[name] += 1
         try:
             yield
@@ -376,7 +374,7 @@ class WorkerCore:
         spec = self.catalogue.get(name)
         if spec.name in self._leaving:
             return MigrationReason.DRAIN
-        own_replica = "" if job is None else numbered(job.model, number_of(job.replica))
+        own_replica = "" if job is None else job.replica
         return MigrationReason.UNLOAD if self._migrating_models.keys() & {spec.name, spec.base, own_replica} else None
 
     def catalogue_changed(self) -> None:
@@ -444,19 +442,23 @@ class WorkerCore:
 
     # --- internals ---
 
-    def _is_kept(self, name: str) -> bool:
+    def _is_kept(self, replica: Replica) -> bool:
         """Return whether a replica is within its model's minimum. The worker does not know of those on other workers."""
-        model = model_of(name)
+        model = replica.model
         if model not in self.catalogue or not (spec := self.catalogue.get(model)).is_kept:
             return False
-        return not self.cache.has_replicas or name in self.cache.replica_names(model)[: spec.copies.at_least]
+        return not self.cache.has_replicas or replica in self.cache.replicas_of(model)[: spec.copies.at_least]
 
-    def _cache_lost(self, name: str) -> None:
-        self.conversations.unloaded(name)
-        self.work.unloaded(name)
+    def _port_of(self, replica: Replica) -> int:
+        """Return a replica's fixed port, or 0. An entry that fixes one has no further replicas."""
+        return self.catalogue.get(replica.model).fixed_port if replica.number == 1 and replica.model in self.catalogue else 0
 
-    def _work_of(self, name: str, now: float) -> tuple[ModelWork | None, float]:
-        return self.work.work(name, self.conversations.capacity_tokens(name), now)
+    def _cache_lost(self, replica: Replica) -> None:
+        self.conversations.unloaded(replica)
+        self.work.unloaded(replica)
+
+    def _work_of(self, replica: Replica, now: float) -> tuple[ModelWork | None, float]:
+        return self.work.work(replica, self.conversations.capacity_tokens(replica), now)
 
     def _swap_cost(self, name: str, tokens: int) -> SwapCost:
         return SwapCost(

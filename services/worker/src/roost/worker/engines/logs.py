@@ -4,8 +4,8 @@ import re
 from collections import deque
 from typing import Final
 
-from roost.cluster.models.replica_names import split_replica
 from roost.cluster.redaction import without_secrets
+from roost.cluster.replica import ModelOrReplica, Replica, as_replica
 
 MAX_LINES: Final = 2_000  # per model
 MAX_LINE_BYTES: Final = 500  # longer lines are split
@@ -78,9 +78,9 @@ class ModelLogs:
         self._logs: dict[str, ModelLog] = {}
         self._further: dict[str, dict[int, ModelLog]] = {}  # by model and number
 
-    def begin_run(self, replica: str, program: str) -> ModelLog:
+    def begin_run(self, replica: Replica, program: str) -> ModelLog:
         """Record in a replica's log that a new server process, running `program`, starts. Return the log, creating it if needed."""
-        model, number = split_replica(replica)
+        model, number = replica
         log = self._logs.pop(model) if model in self._logs else ModelLog()
         self._logs[model] = log
         if len(self._logs) > MAX_MODELS:
@@ -92,7 +92,7 @@ class ModelLogs:
         log.begin_run(program)
         return log
 
-    def get(self, name: str) -> ModelLog | None:
+    def get(self, name: ModelOrReplica) -> ModelLog | None:
         """Return the log of a model or a further replica, or None if no process of it has run lately."""
-        model, number = split_replica(name)
+        model, number = as_replica(name)
         return self._further.get(model, {}).get(number) if number > 1 else self._logs.get(model)

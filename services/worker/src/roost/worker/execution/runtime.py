@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from roost.cluster.errors import ChangeRefused, ModelInUse, RoostError, WorkerDraining
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
-from roost.cluster.models.replica_names import further_replicas, model_of, number_of, numbered, split_replica
+from roost.cluster.replica import ModelOrReplica, Replica, further_replicas, model_of
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.effects import Effect, ReportChange
@@ -77,12 +77,9 @@ class Runtime:
         self._listeners.append(listener)
 
     async def load(
-        self, name: str, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, cause: Cause = _UNNAMED
+        self, name: ModelOrReplica, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, cause: Cause = _UNNAMED
     ) -> LoadResult:
-        """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining.
-
-        Here and below, a `name` with a number stands for that replica.
-        """
+        """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
         started = self._clock()
         spec = self.core.catalogue.get(model_of(name))
         await self.preparation.preflight(spec)
@@ -91,35 +88,35 @@ class Runtime:
             preload = self.core.commands.preload(name, started, is_pinned=is_pinned, leaving=leaving)
             result = await self._wait_loaded(preload)
         if is_pinned and (resident := self.core.cache.get(preload.replica)) is not None and resident.is_pinned:
-            self.pins.add(resident.name)
+            self.pins.add(resident.replica)
             await self.pins.save()
         if spec.base:
             while (adapter := await self.preparation.adapters.acquire(self.core.catalogue.get(spec.name), preload.replica)) is None:
-                await self.reload(numbered(spec.base, number_of(preload.replica)), lacks_adapter_cause(spec.name))
+                await self.reload(preload.replica, lacks_adapter_cause(spec.name))
             adapter.release()
         if lacks_adapter and result is CacheResult.HIT:
             result = CacheResult.COLD_START
         return LoadResult(result, 0.0 if result is CacheResult.HIT else self._clock() - started)
 
-    async def reload(self, name: str, cause: Cause | None) -> None:
+    async def reload(self, name: ModelOrReplica, cause: Cause | None) -> None:
         """Wait until a model is loaded. With a `cause`, one that is ready first drains and restarts. Raises the errors of `load`."""
         spec = self.core.catalogue.get(model_of(name))
         with self.host.history.loading(spec.base or spec.name, cause or _UNNAMED):
             await self._wait_loaded(self.core.commands.preload(name, self._clock(), restart=cause))
 
-    async def restore_pin(self, name: str) -> None:
+    async def restore_pin(self, replica: Replica) -> None:
         """Load and pin a model of `pins`. Raises the errors of `load`.
 
         A failure is reported with the worker's state, which is how a scheduler knows to send this worker an unpin or unload of the model.
         """
-        model = model_of(name)
+        model = replica.model
         try:
             await self.preparation.preflight(self.core.catalogue.get(model))
-            if name in self.pins.names:  # it may have been unpinned meanwhile
+            if replica in self.pins.replicas:  # it may have been unpinned meanwhile
                 with self.host.history.loading(model, _PINNED):
-                    await self._wait_loaded(self.core.commands.preload(numbered(model, number_of(name)), self._clock(), is_pinned=True))
+                    await self._wait_loaded(self.core.commands.preload(replica, self._clock(), is_pinned=True))
         except RoostError as error:
-            if name not in self.pins.names or isinstance(error, WorkerDraining):
+            if replica not in self.pins.replicas or isinstance(error, WorkerDraining):
                 return
             failing = further_replicas(model) if self.core.cache.serving(model) else model
             if failing not in self.core.failures.snapshot:
@@ -135,7 +132,7 @@ class Runtime:
             self._waiters.release(preload)
         return preload.cache_result
 
-    async def unload(self, name: str, *, when_free: bool = False, migrates: bool = False, cause: Cause = _UNNAMED) -> bool:
+    async def unload(self, name: ModelOrReplica, *, when_free: bool = False, migrates: bool = False, cause: Cause = _UNNAMED) -> bool:
         """Unload a model. Return False if it was not resident. Raises UnknownModel, or ModelInUse unless an option below is set.
 
         `when_free` waits until no request uses the model. `migrates` also waits, and migrates resumable streams to other workers.
@@ -153,7 +150,7 @@ class Runtime:
         finally:
             await self.pins.save()
 
-    async def _unload(self, name: str, cause: Cause, *, when_free: bool, keeps_pin: bool) -> bool:
+    async def _unload(self, name: ModelOrReplica, cause: Cause, *, when_free: bool, keeps_pin: bool) -> bool:
         while True:
             self._changed.clear()
             try:
@@ -165,10 +162,9 @@ class Runtime:
                 break
             await self._changed.wait()
         self._driver.dispatch()
-        model, number = split_replica(name)
-        spec = self.core.catalogue.get(model)
+        spec = self.core.catalogue.get(model_of(name))
         if not keeps_pin:
-            self.pins.discard(numbered(spec.name, number) if number else spec.name)
+            self.pins.discard(self.core.commands.resolve(name))
         if spec.base:
             return await self.preparation.adapters.unload(spec, has_changed=cause.reason == "changed")
         await self.host.wait_closed(*closing)
@@ -189,7 +185,7 @@ class Runtime:
         self.core.commands.expire(name, caller, self._clock(), keep_s)
         self._driver.dispatch()
 
-    def cancel_load(self, name: str) -> None:
+    def cancel_load(self, name: ModelOrReplica) -> None:
         """Cancel a model's load, unless another caller is waiting for it."""
         self.core.commands.cancel_load(name, self._clock())
         self._driver.dispatch()
@@ -202,7 +198,7 @@ class Runtime:
         self._driver.dispatch()
         return was_pinned
 
-    def reroute(self, name: str, requests: int) -> None:
+    def reroute(self, name: ModelOrReplica, requests: int) -> None:
         """Return up to `requests` queued requests for model `name` to their clients, to retry on other workers. Raises UnknownModel."""
         for _ in range(self.core.reroute(name, requests, self._clock())):
             self._metrics.migrated("queue", is_handed_over=True)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.gpu_status import ON_CPU, ON_GPU, ON_UNKNOWN, lost_gpu_error
 from roost.cluster.model_spec import engine_kind
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.residency import Residency
@@ -79,7 +79,7 @@ class DeviceChecks:
             raise
         except ModelLoadFailed as error:
             if is_for_gpu and await self._has_lost_gpu(residency, has_failed=True):
-                raise self._replanned(residency.name) from error
+                raise self._replanned(residency.replica) from error
             if recipe.lacks_gpu:
                 raise ModelLoadFailed(name, f"its GPU is lost ({self.problem_of(name)}), and on the CPU: {error.why}") from error
             raise
@@ -110,7 +110,7 @@ class DeviceChecks:
             raise
         if is_lost:
             await self._close(residency, model)
-            raise self._replanned(residency.name)
+            raise self._replanned(residency.replica)
 
     async def _close(self, residency: Residency, model: LoadedModel) -> None:
         async def close() -> None:
@@ -119,8 +119,8 @@ class DeviceChecks:
         with suppress(UnloadFailed):
             await (close() if self._gpus is None else self._gpus.close(residency, close))
 
-    def _replanned(self, name: str) -> Exception:
+    def _replanned(self, replica: Replica) -> Exception:
         """Drop the GPUs that a load was started with, and return the exception that ends it."""
-        self._recipes.set_gpu_history(name, replace(self._recipes[name].facts.gpu, started=None))
-        self._recipes.refresh(name)
-        return self.refusal(model_of(name)) or WrongMemoryEstimate(self._recipes[name].holding, is_retry=False)
+        self._recipes.set_gpu_history(replica, replace(self._recipes[replica].facts.gpu, started=None))
+        self._recipes.refresh(replica)
+        return self.refusal(replica.model) or WrongMemoryEstimate(self._recipes[replica].holding, is_retry=False)

@@ -11,6 +11,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed, NoCapacity, RoostError
 from roost.cluster.memory.pools import Holding
+from roost.cluster.replica import Replica
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.effects import Effect, StartFetch, StartLoad, StopFetch
@@ -193,9 +194,9 @@ class Fetcher:
     def _handle_model_effect(self, effect: Effect) -> None:
         match effect:
             case StartLoad(residency):
-                self._lease(residency.name)
+                self._lease(residency.model)
             case StartFetch(residency):
-                task = self._fetches[residency] = asyncio.create_task(self._run_fetch(residency), name=f"fetch {residency.name}")
+                task = self._fetches[residency] = asyncio.create_task(self._run_fetch(residency), name=f"fetch {residency.model}")
                 task.add_done_callback(lambda _: self._fetches.pop(residency))
             case StopFetch(residency) if residency in self._fetches:
                 self._fetches[residency].cancel()
@@ -228,7 +229,7 @@ class Fetcher:
         return all(recipes.running[replica].entry.source != source for replica in recipes.running_replicas(name))
 
     async def _run_fetch(self, residency: Residency) -> None:
-        name, core = residency.name, self._core
+        name, core = residency.model, self._core
         try:
             async with self._running:
                 self._update_leases()
@@ -261,7 +262,7 @@ class Fetcher:
         """Raise ModelTooLarge if the fetched files show that the model can never load here."""
         spec = self._core.catalogue.get(name)
         with suppress(NoCapacity):  # the load waits for memory
-            self._core.cache.check_capacity(name, Holding(spec.memory_bytes, spec.footprint))
+            self._core.cache.check_capacity(Replica(name), Holding(spec.memory_bytes, spec.footprint))
 
     async def _fetch(self, spec: ModelSpec) -> None:
         """Get the model's files onto the disk, reporting progress and learning the transfer rate. Raises ModelLoadFailed."""

@@ -11,7 +11,7 @@ from typing import Final
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
 from roost.cluster.model_spec import GpuSetup, ModelSpec
-from roost.cluster.models.log_fields import log_fields
+from roost.cluster.replica import Replica, log_fields
 from roost.cluster.sizes import format_size
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
@@ -149,9 +149,9 @@ class GpuLoads:
         if self._recipes.describes_running(spec.replica_name):
             self._recipes.set_gpu_history(spec.replica_name, after_start(self._recipes[spec.replica_name].facts.gpu, spec))
 
-    def _is_out_of_memory(self, why: str, name: str, first_line: int) -> bool:
+    def _is_out_of_memory(self, why: str, replica: Replica, first_line: int) -> bool:
         """Return whether a server ran out of GPU memory, judging by its error `why`, and by its log if that goes beyond `first_line`."""
-        output = self._logs.get(name)
+        output = self._logs.get(replica)
         lines = output.of_last_run() if output and output.count > first_line else ()
         return any(map(_OUT_OF_MEMORY.search, (why, *lines)))
 
@@ -207,14 +207,14 @@ class GpuLoads:
             await close()
             await self._monitor.wait_released(usage)
         await self._monitor.sample()  # growth that could not be measured was counted as another program's
-        started = self._recipes[residency.name].facts.gpu.started
+        started = self._recipes[residency.replica].facts.gpu.started
         if started and not residency.has_paged_cache and self.has_run_out_of_memory(residency):
             self._record_out_of_memory(started, usage.cards, was_retry=False)
 
     def has_run_out_of_memory(self, residency: Residency) -> bool:
         """Return whether a model that was ready has crashed for lack of GPU memory."""
         cause = residency.unload_cause
-        return cause is not None and cause.reason == "crashed" and self._is_out_of_memory(cause.detail, residency.name, 0)
+        return cause is not None and cause.reason == "crashed" and self._is_out_of_memory(cause.detail, residency.replica, 0)
 
     def asleep_estimate(self, residency: Residency, recipe: ModelRecipe) -> Holding | None:
         """Estimate the memory that a loaded model would use in sleep mode, or return None if sleep is not configured for it.

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from typing import Final
 
 from roost.cluster.errors import ModelLoadFailed
-from roost.cluster.models.log_fields import log_fields
 from roost.cluster.redaction import without_secrets
+from roost.cluster.replica import Replica, log_fields
 from roost.service.telemetry.logs import get_logger
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.core.cache.residency import Cause, Residency
@@ -66,7 +66,7 @@ class ModelHistory:
         """Record that a model failed the check before its load. Each request repeats the check, so one cause is recorded once."""
         if self._failed_checks.get(error.name) != error.why:
             self._failed_checks[error.name] = error.why
-            self.load_failed(Residency(key=0, name=error.name, size_bytes=0, load_started_at=self._clock()), error.why)
+            self.load_failed(Residency(key=0, replica=Replica(error.name), size_bytes=0, load_started_at=self._clock()), error.why)
 
     def unloaded(self, residency: Residency, *, is_asleep: bool = False) -> None:
         """Record that a model which was loaded has freed its memory, or gone to sleep."""
@@ -74,13 +74,13 @@ class ModelHistory:
         self._ready.discard(residency)
         self._metrics.unloaded(residency.model, cause.reason)
         if residency.why_not_asleep:
-            get_logger().warning("model_not_asleep", **log_fields(residency.name), why=residency.why_not_asleep)
+            get_logger().warning("model_not_asleep", **log_fields(residency.replica), why=residency.why_not_asleep)
         if residency.is_evicted:
             self._metrics.evicted(residency.model)
-            get_logger().info("model_evicted", **log_fields(residency.name), size_bytes=residency.size_bytes, to_load=cause.detail)
+            get_logger().info("model_evicted", **log_fields(residency.replica), size_bytes=residency.size_bytes, to_load=cause.detail)
         else:
             detail = f"asked by {cause.detail}" if cause.reason == "operator" and cause.detail else cause.detail
-            get_logger().info("model_unloaded", **log_fields(residency.name), reason=cause.reason, detail=detail)
+            get_logger().info("model_unloaded", **log_fields(residency.replica), reason=cause.reason, detail=detail)
         if residency.why_not_asleep:
             cause = Cause(cause.reason, f"{cause.detail}; it could not sleep, because {residency.why_not_asleep}")
         self._emit(residency, "slept" if is_asleep else "unloaded", cause, ready_s)

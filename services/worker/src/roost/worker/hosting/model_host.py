@@ -10,8 +10,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
-from roost.cluster.models.log_fields import log_fields
-from roost.cluster.models.replica_names import model_of, number_of, numbered
+from roost.cluster.replica import Replica, log_fields
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.store import MAX_UNLOAD_SAVE_S
@@ -89,7 +88,7 @@ def _log_cache(residency: Residency, recipe: ModelRecipe) -> None:
     """Log a load whose KV cache has been made smaller for others."""
     if residency.is_frugal and residency.load_cause is not None:
         cache_tokens = _cache_tokens(recipe.spec)
-        log.info("spare_memory_returned", **log_fields(residency.name), why=residency.load_cause.detail, cache_tokens=cache_tokens)
+        log.info("spare_memory_returned", **log_fields(residency.replica), why=residency.load_cause.detail, cache_tokens=cache_tokens)
 
 
 class ModelHost:
@@ -131,7 +130,7 @@ class ModelHost:
         self._load_timeout_s = load_timeout_s
         self._hosted: dict[int, _HostedModel] = {}
         self._loading: dict[Residency, asyncio.Timeout] = {}
-        self._fallen_back: set[str] = set()  # the models whose latest load was on the CPU, because the GPUs were lost
+        self._fallen_back: set[Replica] = set()  # the models whose latest load was on the CPU, because the GPUs were lost
         self._tasks: asyncio.TaskGroup | None = None
         driver.add_observer(self._handle_effect)
         recipes.watch_recipes(self._recipe_changed)
@@ -190,7 +189,7 @@ class ModelHost:
     def mark_lost(self, residency: Residency, why: str, reason: str = "crashed") -> None:
         """Mark a loaded model as unusable, for example after its server crashed, so that the model is unloaded. Idempotent."""
         if self._core.lifecycle.lost(residency, self._clock(), Cause(reason, why)):
-            log.warning("model_lost", **log_fields(residency.name), why=why)
+            log.warning("model_lost", **log_fields(residency.replica), why=why)
         self._driver.dispatch()
 
     async def wait_closed(self, *closing: Residency) -> None:
@@ -204,35 +203,35 @@ class ModelHost:
         while True:
             await asyncio.sleep(FILE_CHECK_S)
             await self._recipes.sample_files(*self._recipes.running)
-            for residency in [each for each in self._core.cache.resident if each.running and each.name in self._recipes.running]:
-                if (path := overwritten(self._recipes.running[residency.name].facts.versions)) is not None:
-                    self._recipes.check_files(residency.name)
+            for residency in [each for each in self._core.cache.resident if each.running and each.replica in self._recipes.running]:
+                if (path := overwritten(self._recipes.running[residency.replica].facts.versions)) is not None:
+                    self._recipes.check_files(residency.replica)
                     self.mark_lost(residency, f"{path} was overwritten while in use; write a new file and rename it instead", "changed")
 
-    def _recipe_changed(self, name: str) -> None:
-        self._reserve(name)
+    def _recipe_changed(self, replica: Replica) -> None:
+        self._reserve(replica)
         self._driver.catalogue_changed()
 
-    def _reserve(self, name: str) -> None:
+    def _reserve(self, replica: Replica) -> None:
         """Reserve the memory of a model's recipe, which may evict other models. An outdated server keeps what it has."""
-        is_for_next = not self._recipes.describes_running(name)
-        self._core.lifecycle.resize(name, self._recipes[name].holding, self._clock(), is_for_next=is_for_next)
+        is_for_next = not self._recipes.describes_running(replica)
+        self._core.lifecycle.resize(replica, self._recipes[replica].holding, self._clock(), is_for_next=is_for_next)
 
-    def shed_memory(self, name: str) -> None:
+    def shed_memory(self, replica: Replica) -> None:
         """Stop a model's server once its running requests have ended. Its queued requests wait for a new server."""
-        residency = self._core.cache.get(name)
+        residency = self._core.cache.get(replica)
         if residency is None or residency.stage is not Stage.READY or residency.is_fixed:
             return
-        if residency.is_in_use or self._core.cache.find(name) is not CacheResult.HIT:
+        if residency.is_in_use or self._core.cache.find(replica) is not CacheResult.HIT:
             self._core.lifecycle.restart_when_free(residency, self._clock(), Cause("restarted", "it was far above the memory budget"))
         else:
-            self._core.commands.unload(numbered(residency.model, number_of(name)), self._clock(), Cause("low_memory"))
+            self._core.commands.unload(replica, self._clock(), Cause("low_memory"))
         self._driver.dispatch()
 
-    def discount_download(self, name: str, seconds: float) -> None:
+    def discount_download(self, replica: Replica, seconds: float) -> None:
         """Take time that a starting server spent on other work, such as a download, out of its load time and timeout."""
         for residency, timeout in self._loading.items():
-            if residency.name == name and not timeout.expired():
+            if residency.replica == replica and not timeout.expired():
                 residency.load_started_at += seconds
                 timeout.reschedule((timeout.when() or 0.0) + seconds)
 
@@ -259,10 +258,10 @@ class ModelHost:
         if self._tasks is None:
             self._core.lifecycle.failed(residency, ModelLoadFailed(residency.model, "the worker is stopping"), self._clock())
             return
-        hosted = self._hosted[residency.key] = _HostedModel(self._recipes.start(residency.name, residency.option))
+        hosted = self._hosted[residency.key] = _HostedModel(self._recipes.start(residency.replica, residency.option))
         _log_cache(residency, hosted.recipe)
         self._changes.load_began(hosted.recipe)
-        self._tasks.create_task(self._run_model(residency, hosted), name=f"model {residency.name}")
+        self._tasks.create_task(self._run_model(residency, hosted), name=f"model {residency.replica}")
 
     async def _run_model(self, residency: Residency, hosted: _HostedModel) -> None:
         """Load the model, wait until the model is unloaded or crashes, then release its memory."""
@@ -275,11 +274,11 @@ class ModelHost:
             return
         except ModelLoadFailed as error:
             self._metrics.load_ended(residency.model, is_ok=False, seconds=0.0)
-            log.warning("model_load_failed", **log_fields(residency.name), why=error.why)
+            log.warning("model_load_failed", **log_fields(residency.replica), why=error.why)
             self.history.load_failed(residency, error.why)
             self._changes.load_failed(hosted.recipe.entry, error.why)
             self._remove(residency, hosted)
-            if self._recipes.restart_cause(residency.name) is None:
+            if self._recipes.restart_cause(residency.replica) is None:
                 self._core.lifecycle.failed(residency, error, self._clock())
             else:  # its requests wait for the recipe that has replaced this one
                 self._requeue(residency)
@@ -287,13 +286,13 @@ class ModelHost:
             return
         if (model := hosted.model) is not None:
             is_timed = not (hosted.recipe.lacks_gpu or (isinstance(model, Adoptable) and model.was_resident))
-            self._follow_device(residency.name, lacks_gpu=hosted.recipe.lacks_gpu)
+            self._follow_device(residency.replica, lacks_gpu=hosted.recipe.lacks_gpu)
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.recipe) if self.gpus is not None and can_sleep else None
-            self._recipes.started(residency.name)
+            self._recipes.started(residency.replica)
             self._changes.load_succeeded(hosted.recipe)
             if residency.is_retry:  # it had its GPUs to itself
-                self._reserve(residency.name)
+                self._reserve(residency.replica)
             self.history.loaded(residency, model.max_parallel)
             spare = model.spare_use if isinstance(model, MayUseSpare) else None
             self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep, spare=spare)
@@ -312,19 +311,19 @@ class ModelHost:
             self._core.lifecycle.closed(residency, self._clock())
         self._ended(residency)
 
-    def _follow_device(self, name: str, *, lacks_gpu: bool) -> None:
+    def _follow_device(self, replica: Replica, *, lacks_gpu: bool) -> None:
         """Forget a model's speeds if it has fallen back to the CPU, or has returned from there."""
-        if lacks_gpu != (name in self._fallen_back):
-            self._fallen_back ^= {name}
-            self._core.work.forget_speeds(name)
+        if lacks_gpu != (replica in self._fallen_back):
+            self._fallen_back ^= {replica}
+            self._core.work.forget_speeds(replica)
 
     def _requeue(self, residency: Residency) -> None:
-        self._core.lifecycle.requeue(residency, self._recipes[residency.name].holding, self._clock(), is_retry=False)
+        self._core.lifecycle.requeue(residency, self._recipes[residency.replica].holding, self._clock(), is_retry=False)
 
     def _ended(self, residency: Residency) -> None:
         if self.gpus is not None:
             self.gpus.ended(residency)
-        self._recipes.stopped(residency.name)
+        self._recipes.stopped(residency.replica)
         self._driver.dispatch()
 
     @asynccontextmanager
@@ -368,20 +367,20 @@ class ModelHost:
         except SizesExceedLimits as error:
             self._recipes.set_size_report(recipe, error.report, has_loaded=False)
             log.info("load_replanned", model=spec.name, reported_bytes=[sum(each) for each in error.report])
-            raise WrongMemoryEstimate(self._recipes[residency.name].holding, is_retry=False) from error
+            raise WrongMemoryEstimate(self._recipes[residency.replica].holding, is_retry=False) from error
         except ModelLoadFailed as error:
             if self.corrections.failed(residency, first_line):
-                raise WrongMemoryEstimate(self._recipes[residency.name].holding, is_retry=False) from error
+                raise WrongMemoryEstimate(self._recipes[residency.replica].holding, is_retry=False) from error
             raise
         except TimeoutError:
-            why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(residency.name)
+            why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(residency.replica)
             raise ModelLoadFailed(spec.name, why if output is None else output.with_last_lines(why)) from None
         finally:
             del self._loading[residency]
         elapsed_s = self._clock() - started
         self._metrics.load_ended(residency.model, is_ok=True, seconds=elapsed_s)
         sizes = {"slots": spec.max_parallel, "cache_tokens": _cache_tokens(spec)} if residency.option is not None else {}
-        log.info("model_loaded", **log_fields(residency.name), elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
+        log.info("model_loaded", **log_fields(residency.replica), elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
         return model
 
     async def _load_within_limits(self, engine: Engine, residency: Residency, recipe: ModelRecipe, spec: ModelSpec) -> LoadedModel:
@@ -402,7 +401,7 @@ class ModelHost:
         """Close a model that has just loaded and raise ModelLoadFailed, unless its name stands for these weights."""
         began_at = self._clock()
         try:
-            await self.weights.confirm(entry, residency.name)
+            await self.weights.confirm(entry, residency.replica)
         except BaseException:
             with suppress(UnloadFailed):
                 await boundary.close(model, entry.name)
@@ -411,7 +410,7 @@ class ModelHost:
 
     def stop_other_weights(self) -> None:
         """Stop the replicas whose name has come to stand for other weights, once their running requests have ended."""
-        for residency in [each for each in self._core.cache.resident if self.weights.is_outdated(each.name)]:
+        for residency in [each for each in self._core.cache.resident if self.weights.is_outdated(each.replica)]:
             if residency.stage is Stage.ASLEEP or (residency.stage is Stage.READY and not residency.is_in_use):
                 self.mark_lost(residency, OTHER_WEIGHTS.detail, OTHER_WEIGHTS.reason)
             elif residency.stage is Stage.READY:
@@ -426,7 +425,7 @@ class ModelHost:
             if residency.awake is not None and await self._sleep_then_wake(residency, hosted, model):
                 continue
             while (failure := await self._close(residency, hosted.spec, model)) is not None and self._tasks is not None:
-                log.warning("model_unload_failed", **log_fields(residency.name), why=str(failure))
+                log.warning("model_unload_failed", **log_fields(residency.replica), why=str(failure))
                 hosted.closing.set_result(str(failure))
                 hosted.closing, hosted.end = asyncio.get_running_loop().create_future(), asyncio.Event()
                 self._core.lifecycle.close_failed(residency, self._clock(), is_usable=failure.is_usable)
@@ -440,12 +439,11 @@ class ModelHost:
 
     async def _watch(self, model: LoadedModel, residency: Residency) -> str:
         """Wait until a ready model is lost, and return why. Meanwhile, follow its server's load."""
-        name = residency.name
         if not isinstance(model, OwnsCache):
-            return await boundary.wait_lost(model, model_of(name))
+            return await boundary.wait_lost(model, residency.model)
         async with task_scope() as tasks:
-            reading = tasks.create_task(self.server_loads.follow(model, residency), name=f"load of {name}")
-            why = await boundary.wait_lost(model, model_of(name))
+            reading = tasks.create_task(self.server_loads.follow(model, residency), name=f"load of {residency.replica}")
+            why = await boundary.wait_lost(model, residency.model)
             reading.cancel()
         return why
 

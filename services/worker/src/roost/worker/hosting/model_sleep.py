@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from roost.cluster.errors import EngineFailed
-from roost.cluster.models.log_fields import log_fields
+from roost.cluster.replica import log_fields
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause, Residency
 from roost.worker.driver import EffectDriver
@@ -59,11 +59,11 @@ class ModelSleep:
         if kept is None:
             return False
         history.unloaded(residency, is_asleep=True)
-        log.info("model_asleep", **log_fields(residency.name), size_bytes=kept.size_bytes)
+        log.info("model_asleep", **log_fields(residency.replica), size_bytes=kept.size_bytes)
         core.lifecycle.slept(residency, kept, self._clock())
         self._driver.dispatch()
         if (why := await until(signals.interrupt, boundary.wait_lost(model, residency.model))) is not None:
-            log.warning("model_lost", **log_fields(residency.name), why=why)
+            log.warning("model_lost", **log_fields(residency.replica), why=why)
             core.lifecycle.lost(residency, self._clock(), Cause("crashed", why))
             self._driver.dispatch()
             return False
@@ -72,7 +72,7 @@ class ModelSleep:
         has_woken = await until(signals.stop, self._attempt("model_wake_failed", residency, wake, is_start=True))
         if not has_woken or signals.stop.is_set():
             return False
-        log.info("model_woke", **log_fields(residency.name), elapsed_s=round(self._clock() - residency.load_started_at, 3))
+        log.info("model_woke", **log_fields(residency.replica), elapsed_s=round(self._clock() - residency.load_started_at, 3))
         history.loaded(residency, model.max_parallel, has_slept=True)
         core.lifecycle.loaded(residency, model.max_parallel, self._clock())
         self._driver.dispatch()
@@ -88,8 +88,8 @@ class ModelSleep:
                 return await call()
         except TimeoutError:
             log.warning(
-                event, **log_fields(residency.name), why=f"its server did not respond within {self._timeout_s:g} s (--load-timeout)"
+                event, **log_fields(residency.replica), why=f"its server did not respond within {self._timeout_s:g} s (--load-timeout)"
             )
         except EngineFailed as error:
-            log.warning(event, **log_fields(residency.name), why=error.why)
+            log.warning(event, **log_fields(residency.replica), why=error.why)
         return None

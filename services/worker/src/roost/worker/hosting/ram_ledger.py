@@ -15,10 +15,12 @@ import os
 import socket
 import struct
 import zlib
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from roost.cluster.replica import from_wire_name, to_wire_name
 from roost.service.process.cgroups import read_text
 from roost.worker.core.cache.ram_division import HeldModel, RamClaims, Use, WaitingLoad
 from roost.worker.engines.process.inherited_locks import INHERITED_LOCKS
@@ -45,7 +47,7 @@ class RamLedger:
             taken = _take_file(self._folder)
             self.close()
             self.number, self._lock, self._file = taken
-        body = json.dumps([claims.worker, claims.published_at, claims.models, claims.load]).encode()
+        body = _body_of(claims)
         os.pwrite(self._file, _HEADER.pack(VERSION, claims.held_bytes, len(body), zlib.crc32(body)) + body, 0)
 
     def read_others(self) -> tuple[list[RamClaims], bool]:
@@ -132,7 +134,18 @@ def _read(path: Path, number: int) -> RamClaims | None:
     raise ValueError(f"{path} is being written")
 
 
+def _body_of(claims: RamClaims) -> bytes:
+    rows = [each._replace(name=to_wire_name(each.name)) for each in claims.models]
+    if (load := claims.load) is not None:
+        load = load._replace(name=to_wire_name(load.name), in_place_of=list(map(to_wire_name, load.in_place_of)))
+    return json.dumps([claims.worker, claims.published_at, rows, load]).encode()
+
+
 def _claims_of(body: bytes, number: int) -> RamClaims:
     worker, published_at, rows, load = json.loads(body)
-    models = tuple(HeldModel(name, size_bytes, Use(use), *rest) for name, size_bytes, use, *rest in rows)
-    return RamClaims(number, worker, published_at, models, None if load is None else WaitingLoad(*load))
+    models = tuple(HeldModel(from_wire_name(name), size_bytes, Use(use), *rest) for name, size_bytes, use, *rest in rows)
+    return RamClaims(number, worker, published_at, models, None if load is None else _load_of(*load))
+
+
+def _load_of(name: str, size_bytes: int, place: float, priority: int = 0, in_place_of: Sequence[str] = ()) -> WaitingLoad:
+    return WaitingLoad(from_wire_name(name), size_bytes, place, priority, [from_wire_name(each) for each in in_place_of])

@@ -1,6 +1,6 @@
 """Pass what a vLLM or SGLang server says about its start on to its recipe."""
 
-from roost.cluster.models.log_fields import log_fields
+from roost.cluster.replica import Replica, log_fields
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency
@@ -20,42 +20,42 @@ class ServerCorrections:
         self._failed: set[str] = set()  # the models that may need whole GPUs
         self._recipes = recipes
         self._logs = logs
-        self._contexts: dict[str, int] = {}  # that the starting servers have listed, by replica
+        self._contexts: dict[Replica, int] = {}  # that the starting servers have listed
 
     def lines_so_far(self, residency: Residency) -> int:
         """Count the lines in a replica's log."""
-        output = self._logs.get(residency.name)
+        output = self._logs.get(residency.replica)
         return 0 if output is None else output.count
 
     def failed(self, residency: Residency, first_line: int = 0) -> bool:
         """Record that a server has ended with an error, after `first_line` of its log. Return whether its next start will differ."""
-        started, output = self._recipes.running[residency.name], self._logs.get(residency.name)
+        started, output = self._recipes.running[residency.replica], self._logs.get(residency.replica)
         has_run = output is not None and output.count > first_line
-        if output is None or not has_run or not has_family(started.entry) or self._recipes.restart_cause(residency.name) is not None:
+        if output is None or not has_run or not has_family(started.entry) or self._recipes.restart_cause(residency.replica) is not None:
             return False
         findings, change = after_failure(self._recipes[residency.model].facts.findings, started.spec, "\n".join(output.of_last_run()))
         if not change:
             return False
         self._recipes.set_findings(residency.model, findings)
         self._failed.add(residency.model)
-        if self._avoids_pins(residency.name) and findings.failures > MAX_SIZE_FAILURES:
+        if self._avoids_pins(residency.replica) and findings.failures > MAX_SIZE_FAILURES:
             return False
-        log.warning("server_start_corrected", **log_fields(residency.name), why=f"it has failed, and will start {change}")
+        log.warning("server_start_corrected", **log_fields(residency.replica), why=f"it has failed, and will start {change}")
         return True
 
     def review(self) -> None:
         """Let the models that pins keep from whole GPUs try a part again."""
         self._failed = {name for name in self._failed if name in self._recipes and self._recipes[name].facts.findings.needs_whole}
         for name in self._failed:
-            if not self._cache.replica_names(name):
-                self._avoids_pins(name)
+            if not self._cache.replicas_of(name):
+                self._avoids_pins(Replica(name))
 
-    def _avoids_pins(self, name: str) -> bool:
+    def _avoids_pins(self, replica: Replica) -> bool:
         """Give a replica's model a part of its GPUs if it cannot have the whole ones that it needs. Return whether that was so."""
-        recipe, options = self._recipes[name], self._recipes.options_of(name)
+        recipe, options = self._recipes[replica], self._recipes.options_of(replica)
         if not recipe.facts.findings.needs_whole or recipe.sizing is None or options is None:
             return False
-        if self._cache.fits_beside_pinned(name, options.sizes.covering(0).holding):
+        if self._cache.fits_beside_pinned(replica, options.sizes.covering(0).holding):
             return False
         self._recipes.set_findings(recipe.spec.name, without_whole(recipe.facts.findings, recipe.sizing))
         return True
@@ -63,14 +63,14 @@ class ServerCorrections:
     def listed(self, residency: Residency, context_tokens: int) -> None:
         """Record the context that a starting server lists, or 0."""
         if residency.has_paged_cache:
-            residency.stated_tokens = self._contexts[residency.name] = context_tokens
+            residency.stated_tokens = self._contexts[residency.replica] = context_tokens
 
     def stated(self, residency: Residency, cache_tokens: int) -> None:
         """Record the size that a ready server states for its KV cache, or 0."""
-        if (context_tokens := self._contexts.pop(residency.name, None)) is None:  # it has only woken
+        if (context_tokens := self._contexts.pop(residency.replica, None)) is None:  # it has only woken
             return
-        started = self._recipes.running.get(residency.name)
-        if started is None or started.sizing is None or started.spec.auto_size is None or self._recipes.restart_cause(residency.name):
+        started = self._recipes.running.get(residency.replica)
+        if started is None or started.sizing is None or started.spec.auto_size is None or self._recipes.restart_cause(residency.replica):
             return
         size = started.spec.auto_size
         if cache_tokens:  # a request beyond the model's own context gains nothing from a larger cache
@@ -80,5 +80,5 @@ class ServerCorrections:
         findings = after_start(before, start)
         if findings.extra_bytes != before.extra_bytes:
             figures = {"expected_tokens": size.cache_tokens, "stated_tokens": cache_tokens, "extra_bytes": findings.extra_bytes}
-            log.info("size_estimate_corrected", **log_fields(residency.name), **figures)
+            log.info("size_estimate_corrected", **log_fields(residency.replica), **figures)
         self._recipes.set_findings(residency.model, findings)

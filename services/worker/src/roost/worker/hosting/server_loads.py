@@ -4,8 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from roost.cluster.models.log_fields import log_fields
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica, log_fields
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.worker_core import WorkerCore
@@ -20,33 +19,33 @@ log = get_logger()
 
 
 class ServerLoads:
-    """`by_model` has the last load of each server that states one, by replica name. An idle server is not asked."""
+    """`by_replica` has the last load of each server that states one. An idle server is not asked."""
 
     def __init__(self, core: WorkerCore, corrections: ServerCorrections, clock: Callable[[], float]) -> None:
         self._corrections = corrections
         self._clock = clock
-        self.by_model: dict[str, ServerLoad] = {}
+        self.by_replica: dict[Replica, ServerLoad] = {}
         self._core = core
 
     async def follow(self, model: OwnsCache, residency: Residency) -> None:
         """Follow a ready model's server until cancelled."""
-        name = residency.name
+        replica = residency.replica
         pause_s = POLL_S
-        while (tokens := await boundary.cache_tokens(model, model_of(name))) is None:
+        while (tokens := await boundary.cache_tokens(model, replica.model)) is None:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, MAX_POLL_S)
         if residency.has_paged_cache:
             self._corrections.stated(residency, tokens)
         if not tokens:  # it has no metrics
             return
-        log.info("cache_size_read", **log_fields(name), server_cache_tokens=tokens)
-        self._core.conversations.set_capacity(name, tokens)
+        log.info("cache_size_read", **log_fields(replica), server_cache_tokens=tokens)
+        self._core.conversations.set_capacity(replica, tokens)
         try:
             while True:
-                load = await boundary.server_load(model, model_of(name)) if self._core.slots.running(name) else None
-                self.by_model[name] = load or ServerLoad()
+                load = await boundary.server_load(model, replica.model) if self._core.slots.running(replica) else None
+                self.by_replica[replica] = load or ServerLoad()
                 if load is not None:
-                    self._core.growth.record_load(name, load.cache_fill, load.waiting, POLL_S, self._clock())
+                    self._core.growth.record_load(replica, load.cache_fill, load.waiting, POLL_S, self._clock())
                 await asyncio.sleep(POLL_S)
         finally:
-            self.by_model.pop(name, None)
+            self.by_replica.pop(replica, None)

@@ -10,9 +10,9 @@ from typing import Final, Protocol
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.hub_pin import HubPin
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository
 from roost.cluster.models.weights import LocalWeights, WeightsId, WeightsRecord, WeightsVerdict, entry_digest, judge
+from roost.cluster.replica import Replica
 from roost.service.telemetry.logs import get_logger
 from roost.service.versioned_rows import VersionedRows
 from roost.service.weights_ledger import WeightsLedger
@@ -70,7 +70,7 @@ class WeightsGuard:
             with suppress(ValueError, TypeError):
                 name, entry, weights = row
                 self._known[name] = LocalWeights(entry, weights and WeightsId(*weights))
-        self._loaded: dict[str, WeightsId] = {}  # by replica or adapter
+        self._loaded: dict[Replica, WeightsId] = {}  # an adapter counts as a first replica
         self._refreshing = asyncio.Lock()
         self._refreshed_at: float | None = None
 
@@ -110,7 +110,7 @@ class WeightsGuard:
             if (weights := await asyncio.to_thread(self._reader.weights_of, entry)) is not None:
                 await self._judge(entry, weights)
 
-    async def confirm(self, entry: ModelSpec, replica: str) -> None:
+    async def confirm(self, entry: ModelSpec, replica: Replica) -> None:
         """After a load, record its weights if they are the name's first or the user's new ones. Raises ModelLoadFailed for others."""
         self._loaded.pop(replica, None)
         if not has_weights(entry):
@@ -161,9 +161,9 @@ class WeightsGuard:
             raise ModelLoadFailed(entry.name, why)
         return verdict
 
-    def is_outdated(self, replica: str) -> bool:
+    def is_outdated(self, replica: Replica) -> bool:
         """Return whether a loaded replica or adapter has other weights than its name has now, and no rollout will replace it."""
-        weights, record = self._loaded.get(replica), self._ledger.records.get(model_of(replica))
+        weights, record = self._loaded.get(replica), self._ledger.records.get(replica.model)
         if weights is None or record is None or not weights.differ_from(record.weights):
             return False
         running = self._recipes.running.get(replica)

@@ -10,6 +10,7 @@ from itertools import accumulate
 from statistics import fmean, pstdev
 from typing import Final, NamedTuple, Protocol
 
+from roost.cluster.replica import Replica
 from roost.placement.forecast.idle_gaps import COLD_START_LOADS, MIN_GAPS, SHORTEST_S, IdleGaps, KeepAliveWindow
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.cache.victims import VictimOrder
@@ -198,8 +199,8 @@ def hits(arrivals: ModelArrivals, capacity: int, make: MakeOrder) -> int:
             hit_count += 1
         else:
             if len(resident) >= capacity:
-                del resident[min(resident.values(), key=lambda each: order.rank(each, now)).name]
-            resident[model] = Residency(number, model, 1, ready_at=-math.inf)
+                del resident[min(resident.values(), key=lambda each: order.rank(each, now)).model]
+            resident[model] = Residency(number, Replica(model), 1, ready_at=-math.inf)
         resident[model].last_use = number
     return hit_count
 

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Iterable
 
-from roost.cluster.models.replica_names import model_of
 from roost.placement.cost.surplus_memory import SurplusMemory
 from roost.placement.plans.plan import PlanContext
 from roost.placement.request import PlacementRequest
@@ -102,14 +101,14 @@ class ExtraReplicas:
         covered = [
             each
             for each in eviction.costless_victims(candidate)
-            if self._is_covered_elsewhere(model_of(each.model), candidate.host.replica(each.model))
+            if self._is_covered_elsewhere(each.replica.model, candidate.record_of(each.replica))
         ]
         return eviction.victims_for(candidate, model, covered) is not None
 
     def _is_backed_up(self, model: str, candidate: Candidate) -> bool:
         """Return whether the model's workers are full, with a queue long enough to justify a replica on worker `candidate`."""
         holders, estimates = self._fleet.ready_on(model).values(), self._eviction.estimates
-        if candidate.loading or candidate.outstanding >= candidate.state.slots:
+        if candidate.is_loading or candidate.outstanding >= candidate.state.slots:
             return False
         if not holders or any(_has_idle_slot(each, model) for each in holders):
             return False

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from roost.cluster.models.replica_names import model_of
 from roost.placement.cost.memory import Victim
 from roost.placement.plans.plan import PlanContext, PlannedLoad
 from roost.placement.request import PlacementRequest
@@ -72,14 +71,14 @@ class ModelBalance:
         if not self._fleet.can_add_replica(model):
             return None
         load_s = eviction.estimates.full_load_s(candidate, model)
-        allowed = (each for each in self._evictable(candidate) if self._may_evict(model_of(each.model), request, candidate))
+        allowed = (each for each in self._evictable(candidate) if self._may_evict(each.replica.model, request, candidate))
         evicted = eviction.victims_for(candidate, model, allowed)
         if evicted is None:
             return None
         plan = eviction.forecast_for(candidate, model)
         return _BalanceOption(
             (load_s + plan.memory_s + plan.eviction_s + plan.freed_slots + plan.unload_s + plan.own_s) / avoided_share,
-            PlannedLoad(candidate.place, model, in_place_of=tuple([each.model for each in evicted])),
+            PlannedLoad(candidate.place, model, in_place_of=tuple([each.replica for each in evicted])),
         )
 
     def _may_evict(self, resident: str, request: PlacementRequest, candidate: Candidate) -> bool:
@@ -99,12 +98,14 @@ class ModelBalance:
         return utilization * replicas / max(1, replicas - 1) <= self._tuning.housing_victim_ratio * hot_utilization
 
     def _evictable(self, candidate: Candidate) -> Iterator[Victim]:
-        return islice((each for each in self._eviction.victims(candidate) if not self._fleet.is_at_min_replicas(each.model)), MAX_CHECKED)
+        return islice(
+            (each for each in self._eviction.victims(candidate) if not self._fleet.is_at_min_replicas(each.replica.model)), MAX_CHECKED
+        )
 
 
 def is_stable(candidate: Candidate) -> bool:
     """Return whether the worker has no pending model loads and no failing models. With several GPUs, loads may have begun."""
     host = candidate.host
-    if host.reserved.loads or any(name == model_of(name) for name in host.state.failing):
+    if host.reserved.loads or any(isinstance(name, str) for name in host.state.failing):
         return False
-    return all(host.state.models[name].size_bytes for name in host.loading) if len(host.unpinned_pools) > 2 else not host.loading
+    return all(each.is_ready or each.size_bytes for each in host.statuses) if len(host.unpinned_pools) > 2 else not host.loading

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica
 from roost.placement.cost.card_evictions import victims_by_card
 from roost.placement.cost.contention import WORK_UTILIZATION, destroyed_s, load_of
 from roost.placement.cost.memory import Victim
@@ -68,7 +68,7 @@ class WorkBalance:
             return None
         others = [each for each in fleet.loaders(model) if is_stable(each) and each.node_id not in request.excluded]
         self._places.clear()
-        losses: dict[str, float] = {}
+        losses: dict[Replica, float] = {}
         own_load = load_of(model, fleet, self._estimates, now)
         replicas = max(1, self.replicas(model))
         # A backlog delays more than the mean rate explains. Each request beyond the usual ones loses a second in every second.
@@ -81,13 +81,13 @@ class WorkBalance:
             speed = self.relative_speed(candidate, model)
             gain = max(own_load.delay(replicas) - own_load.delay(replicas + speed), observed * speed / (replicas + speed))
             for victim in victims:
-                if victim.model not in losses:
-                    losses[victim.model] = self._loss(candidate, model_of(victim.model), now)
-            loss = math.fsum([losses[victim.model] for victim in victims])
+                if victim.replica not in losses:
+                    losses[victim.replica] = self._loss(candidate, victim.replica.model, now)
+            loss = math.fsum([losses[victim.replica] for victim in victims])
             net_s = self._net_s(candidate, model, victims, gain, loss)
             if net_s > best.net_s:
                 why = f"its requests would wait {gain:.1f} s less each second, and those of the evicted models {loss:.1f} s more"
-                best = _Replacement(net_s, PlannedLoad(candidate.place, model, why, tuple([each.model for each in victims])))
+                best = _Replacement(net_s, PlannedLoad(candidate.place, model, why, tuple([each.replica for each in victims])))
         return best.planned if best.net_s else None
 
     def _options(self, loaders: list[Candidate], request: PlacementRequest, now: float) -> Iterator[tuple[Candidate, Sequence[Victim]]]:
@@ -100,7 +100,7 @@ class WorkBalance:
         window_s = self._eviction.demand.window_s
         drain_s = max([victim.evictable_in_s for victim in victims])
         load_s = self._estimates.full_load_s(candidate, model)
-        lost_s = math.fsum([destroyed_s(candidate.host.replica(each.model), model_of(each.model), self._estimates) for each in victims])
+        lost_s = math.fsum([destroyed_s(candidate.record_of(each.replica), each.replica.model, self._estimates) for each in victims])
         return gain * (window_s - drain_s - load_s) - self._tuning.replacement_margin * (loss * window_s + lost_s + load_s)
 
     def _loss(self, candidate: Candidate, model: str, now: float) -> float:
@@ -114,7 +114,7 @@ class WorkBalance:
     def _evictable(self, candidate: Candidate, request: PlacementRequest, now: float) -> list[Victim]:
         host = candidate.host
         return [
-            each for each in self._eviction.victims(host) if self._may_evict(host.replica(each.model), model_of(each.model), request, now)
+            each for each in self._eviction.victims(host) if self._may_evict(host.record_of(each.replica), each.replica.model, request, now)
         ]
 
     def _may_evict(self, candidate: Candidate, model: str, request: PlacementRequest, now: float) -> bool:
@@ -140,7 +140,7 @@ class WorkBalance:
     def _all_have_places(self, candidate: Candidate, victims: Sequence[Victim], now: float) -> bool:
         """Return whether each victim that must move has another worker or GPU to itself."""
         taken: set[tuple[str, int]] = set()
-        moving = [model_of(each.model) for each in victims if self._must_move(candidate, model_of(each.model), now)]
+        moving = [each.replica.model for each in victims if self._must_move(candidate, each.replica.model, now)]
         for places in sorted([self._places[model] for model in moving], key=len):
             if not (left := places - taken):
                 return False
@@ -163,7 +163,7 @@ class WorkBalance:
             is_own = other is holder.host
             if is_own and (own is None or len(other.unpinned_pools) <= 2):
                 continue
-            idle = [each for each in self._eviction.victims(other) if not each.is_protected and model_of(each.model) != busy_model]
+            idle = [each for each in self._eviction.victims(other) if not each.is_protected and each.replica.model != busy_model]
             avoided = own.cards if is_own and own is not None else ()
             for card, victims in victims_by_card(self._eviction, holder if is_own else other, model, idle, avoided).items():
                 if self._tuning.replacement_margin * math.fsum([each.cost_s for each in victims]) < cost_s:

@@ -10,8 +10,8 @@ from itertools import islice
 from typing import Final
 
 from roost.cluster.conversations import MIN_PROMPT_BYTES, ConversationMatch, hash_tenant, is_next_turn, mark_of
-from roost.cluster.models.replica_names import model_of, worker_of
 from roost.cluster.prefix import MIN_SAVED_TOKENS, NO_TEXT, SAVED_FOR_S, PromptHashes, TextBytes, TokenSize
+from roost.cluster.replica import worker_of
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
@@ -187,7 +187,7 @@ class Conversations:
 
 
 def _places_on(worker: Candidate, model: str) -> list[str]:
-    return [worker.place, *[each.place for name, each in worker.further.items() if model_of(name) == model]]
+    return [worker.place, *[each.place for replica, each in worker.further.items() if replica.model == model]]
 
 
 def _earlier_on(place: str, found: CacheLocations) -> Earlier:

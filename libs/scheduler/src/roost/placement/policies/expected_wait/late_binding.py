@@ -6,7 +6,7 @@ a costly model load.
 
 import math
 
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.worker_state import ModelStatus
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.turns import TURN_RULE
 from roost.placement.decision import Cost
@@ -45,7 +45,7 @@ class LateBinding:
             is_due = queue_state.is_due and not (may_be_flood and _has_loads(candidate) and self._fleet.rules.apply("tenant-binding"))
             return None if is_due else self._defer_load(request, queue_state, candidate, cost)
         begins_at_once = request.model in candidate.ready and not (cost.queue_s or queue_state.backlog)
-        if queue_state.is_for_load or (begins_at_once and host.reserved.by_model.keys() <= host.state.models.keys()):
+        if queue_state.is_for_load or (begins_at_once and not host.unreported_loads()):
             return None
         deferral = self._defer_for_slot(request, queue_state, candidate, cost)
         return deferral if deferral is not None and self._fleet.rules.apply("late-binding") else None
@@ -56,18 +56,14 @@ class LateBinding:
         The worker then loads it as soon as their running responses have ended.
         """
         estimates, state = self._costs.estimates, candidate.state
-        staying = [
-            name
-            for name in {*state.models, *candidate.reserved.by_model}
-            if self._priority_of(candidate, name) >= request.priority or (name in state.models and state.models[name].is_pinned)
-        ]
+        staying = [each.name for each in candidate.statuses if each.is_pinned or self._priority_of(each.name, each) >= request.priority]
+        staying += [each.model for each in candidate.unreported_loads() if self._priority_of(each.model, None) >= request.priority]
         needed_bytes = sum([estimates.size_bytes(candidate, name) for name in (request.model, *staying)])
         return needed_bytes <= state.memory_capacity_bytes - candidate.unusable_bytes
 
-    def _priority_of(self, candidate: Candidate, model: str) -> int:
+    def _priority_of(self, model: str, status: ModelStatus | None) -> int:
         """Return the highest priority of the model's recent requests. Its worker also knows that of other schedulers' agents."""
-        priority = self._costs.demand.priority(model_of(model), self._costs.now)
-        status = candidate.state.models.get(model)
+        priority = self._costs.demand.priority(model, self._costs.now)
         return priority if status is None or status.tasks is None else max(priority, status.tasks.priority)
 
     def _defer_for_turn(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
@@ -89,7 +85,7 @@ class LateBinding:
         left_s = min(min(break_even_s, turn_s) - used_s, round_s - queue_state.oldest_s, queue_state.may_wait_s)
         if left_s <= 0 or not self._fleet.rules.apply("load-deferral"):
             return None
-        return Deferral(left_s, cost, rule=TURN_RULE, read_ahead_on="" if candidate.loading else candidate.node_id)
+        return Deferral(left_s, cost, rule=TURN_RULE, read_ahead_on="" if candidate.is_loading else candidate.node_id)
 
     def _count_rivals(self, model: str, within_s: float) -> int:
         """Count the models that were in demand lately and are not loaded, including `model`. Each may have had a turn, or be next."""
@@ -226,4 +222,4 @@ def _may_join_long_queue(candidate: Candidate, model: str, cost: Cost) -> bool:
 
 def _has_loads(candidate: Candidate) -> bool:
     """Return whether the worker is loading a model, or has just been assigned one to load."""
-    return bool(candidate.loading_into_memory()) or not candidate.reserved.by_model.keys() <= candidate.state.models.keys()
+    return bool(candidate.loading_into_memory() or candidate.unreported_loads())

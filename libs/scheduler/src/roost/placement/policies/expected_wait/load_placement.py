@@ -7,7 +7,7 @@ A cluster of up to FULL_SCAN_WORKERS workers is scanned completely.
 
 import math
 
-from roost.cluster.models.replica_names import worker_of
+from roost.cluster.replica import worker_of
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
 from roost.placement.policies.choice import Best, Considered

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from itertools import islice
 
-from roost.cluster.models.replica_names import model_of
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
@@ -18,8 +17,8 @@ class PendingLoads:
         self._fleet = fleet
         self._sent: dict[str, list[str]] = {}
         for candidate in fleet.candidates():  # after a restore, rebuild from the reservations
-            for name in candidate.reserved.by_model:
-                self.record(candidate.replica(name), model_of(name))
+            for replica in candidate.unreported_loads():
+                self.record(candidate.record_of(replica), replica.model)
 
     def may_have_load(self, model: str) -> bool:
         """Return whether some worker may be loading the model or about to. This quick check can give false positives."""

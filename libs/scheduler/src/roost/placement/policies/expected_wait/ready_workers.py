@@ -61,7 +61,7 @@ class ReadyWorkerKeys:
         if wait_s is None or remeasured is None:
             return list(ready)
         base_s = wait_s + LOAD_WEIGHT_S * candidate.outstanding / candidate.state.slots
-        lowered = [model for model in remeasured if model in ready] if remeasured else []
+        lowered = [model for model in remeasured if isinstance(model, str) and model in ready] if remeasured else []
         if candidate.max_indexed_key > base_s:
             lowered += [
                 model
@@ -75,6 +75,6 @@ class ReadyWorkerKeys:
 
 def _load(candidate: Candidate, model: str) -> float:
     """Return the requests for each slot: of the model's replica if that has its GPUs to itself, and else of the worker."""
-    if candidate.base_estimate is DEPENDS_ON_MODEL and (requests := requests_if_alone(candidate, model)) >= 0:
+    if candidate.base_estimate is DEPENDS_ON_MODEL and (requests := requests_if_alone(candidate, candidate.replica_of(model))) >= 0:
         return requests / candidate.slots_for(model)
     return candidate.outstanding / candidate.state.slots

@@ -54,10 +54,10 @@ class GpuChanges:
         cache = self._driver.core.cache
         free = cache.budget.free_beside(cache.resident, cache.budget.share.now_bytes)
         for residency in sorted(cache.resident, key=lambda each: (each.is_pinned, each.last_use), reverse=True):
-            running = self._recipes.running.get(residency.name)
+            running = self._recipes.running.get(residency.replica)
             if running is None or not running.lacks_gpu:
                 continue
-            wanted = self._recipes[residency.name].holding
+            wanted = self._recipes[residency.replica].holding
             free.give(residency.holding)
             if residency.is_pinned or free.has_space_for(wanted):
                 free.claim(wanted)

@@ -11,6 +11,7 @@ from roost.cluster.gpu_status import ON_GPU
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec, may_have_http_server
 from roost.cluster.models.sources import is_fetched, is_hub_repository
+from roost.cluster.replica import Replica
 from roost.service.gguf.header import BadGguf
 from roost.v1 import admin_pb2
 from roost.worker.control.catalogue.source_headers import SourceHeaders
@@ -150,7 +151,7 @@ class ModelFits:
 
     def _counted(self, name: str) -> Holding | None:
         """Return the memory that the worker counts for the replica that `running_of` describes, once it is ready."""
-        first = next(iter(self._recipes.running_replicas(name)), name)
+        first = next(iter(self._recipes.running_replicas(name)), Replica(name))
         residency = self._cache.get(first)
         return residency.holding if residency is not None and residency.stage is Stage.READY else None
 

@@ -9,7 +9,7 @@ from roost.cluster import config_entries
 from roost.cluster.errors import EngineFailed, ModelInUse, ModelLoadFailed, RoostError, WorkerDraining
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.differences import differences
-from roost.cluster.models.replica_names import model_of, number_of, numbered
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.execution.runtime import Runtime
@@ -142,8 +142,8 @@ class Reconciler:
         """Restart a model in memory that no longer runs by its recipe, once its requests have ended."""
         has_dropped = False
         for sleeper in [each for each in self._core.cache.replicas(name) if each.stage is Stage.ASLEEP]:
-            self._recipes.follow(sleeper.name)
-            if (cause := self._recipes.restart_cause(sleeper.name)) is not None:
+            self._recipes.follow(sleeper.replica)
+            if (cause := self._recipes.restart_cause(sleeper.replica)) is not None:
                 self._runtime.host.mark_lost(sleeper, cause.detail, cause.reason)
                 has_dropped = True
         if (name in self._changes.pending and not has_dropped) or self._core.cache.find_any(name) is not CacheResult.COLD_START:
@@ -157,14 +157,13 @@ class Reconciler:
             if replica != first and self._core.cache.find(replica) is not CacheResult.COLD_START:
                 await self._settle(replica)
 
-    async def _settle(self, replica: str) -> None:
+    async def _settle(self, replica: Replica) -> None:
         """Drain and restart a replica until it runs by its model's recipe. The host sees the result of each load."""
-        name = model_of(replica)
-        address = numbered(name, number_of(replica))
+        name = replica.model
         self._recipes.follow(replica)
         while (cause := self._recipes.restart_cause(replica)) is not None or self._is_on_trial(name):
             try:
-                await self._runtime.reload(address, cause)
+                await self._runtime.reload(replica, cause)
             except WorkerDraining:  # the drain may be called off
                 await asyncio.sleep(RETRY_S)
             except ModelLoadFailed:  # an operator has unloaded it, or it has no settings that work
@@ -176,15 +175,15 @@ class Reconciler:
                     return
                 self._changes.advance(name, ChangeStage.FAILED, str(error))
                 with suppress(RoostError):
-                    await self._runtime.reload(address, self._recipes.restart_cause(replica))
+                    await self._runtime.reload(replica, self._recipes.restart_cause(replica))
             else:
                 if self._is_on_trial(name) and replica in self._recipes.running:
                     self._changes.load_succeeded(self._recipes.running[replica])
 
-    def _first_replica(self, name: str) -> str:
+    def _first_replica(self, name: str) -> Replica:
         """Return the first of a model's replicas that is ready or loading, or else the one that a load would start."""
         cache = self._core.cache
-        return next((each for each in cache.replica_names(name) if cache.find(each) is not CacheResult.COLD_START), name)
+        return next((each for each in cache.replicas_of(name) if cache.find(each) is not CacheResult.COLD_START), Replica(name))
 
     def _is_ready(self, name: str) -> bool:
         return any(each.stage is Stage.READY for each in self._core.cache.replicas(name))
@@ -223,7 +222,7 @@ class Reconciler:
         return self._recipes[name].entry.has_adapters and bool(self._core.catalogue.adapters_of(name))
 
     def _is_held(self, name: str) -> bool:
-        return bool(self._core.cache.replica_names(name)) or name in self._core.tiers.fetches
+        return bool(self._core.cache.replicas_of(name)) or name in self._core.tiers.fetches
 
     def _start(self, name: str, work: Coroutine[None, None, None]) -> None:
         self._cancel(name)

@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
-from roost.cluster.models.replica_names import model_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1.messages_pb2 import WorkerLoadReport
 from roost.v1.scheduler_pb2 import GetClusterStateRequest
@@ -92,7 +91,7 @@ def peer_cards(peers: Iterable[WorkerLoadReport], catalogue: Catalogue, machine:
     least_bytes = ALIKE_SHARE * (machine.host_bytes if machine.gpus is None else machine.gpus.capacities[0])
     count = 0
     for peer in peers:
-        if peer.draining or peer.shared_ram_id or any(model_of(each.name) not in catalogue for each in peer.models):
+        if peer.draining or peer.shared_ram_id or any(each.name not in catalogue for each in peer.models):
             continue
         sizes = [pool.capacity_bytes for pool in peer.pools[1:]]
         if machine.gpus is None and not sizes:

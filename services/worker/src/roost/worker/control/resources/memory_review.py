@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from roost.cluster.replica import Replica
 from roost.worker.core.memory.resizer import GpuPressure
 from roost.worker.driver import EffectDriver
 from roost.worker.gpu import monitor
@@ -58,16 +59,16 @@ class MemoryReview:
             return
         self._placed_for = state
         for name in list(self._encoders):
-            is_out = not cache.replica_names(name)
-            if is_out and (options := self._recipes.options_of(name)) is not None:
-                self._recipes.set_on_cpu(name, is_on_cpu=sizer.least(name, options, self._clock()).is_on_cpu)
+            is_out = not cache.replicas_of(name)
+            if is_out and (options := self._recipes.options_of(Replica(name))) is not None:
+                self._recipes.set_on_cpu(name, is_on_cpu=sizer.least(Replica(name), options, self._clock()).is_on_cpu)
 
-    def _pressure(self) -> dict[str, GpuPressure]:
+    def _pressure(self) -> dict[Replica, GpuPressure]:
         if self._gpus is None:
             return {}
         resident = list(self._core.cache.resident)
         for each in resident:
             if each.is_in_use or self._clock() - each.idle_since < GROWTH_SAMPLES * monitor.SAMPLE_S:
                 self._gpus.expect_growth(each)
-        found = {each.name: self._gpus.pressure_on(each) for each in resident}
-        return {name: pressure for name, pressure in found.items() if pressure is not None}
+        found = {each.replica: self._gpus.pressure_on(each) for each in resident}
+        return {replica: pressure for replica, pressure in found.items() if pressure is not None}

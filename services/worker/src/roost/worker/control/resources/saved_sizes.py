@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from roost.cluster.replica import Replica
 from roost.cluster.sizes import MAX_SIZE_BYTES
 from roost.worker.checksums import short_digest
 from roost.worker.control.model_sizes import FOLDER, identity_of
@@ -47,7 +48,7 @@ class SavedSizes:
             return
         learned = _read(file)
         self._saved[name] = file, learned
-        self._sizer.demand[name].sized_tokens = learned.cache_tokens
+        self._sizer.demand[Replica(name)].sized_tokens = learned.cache_tokens
         if learned.extra_bytes:
             self._recipes.set_findings(name, replace(recipe.facts.findings, extra_bytes=learned.extra_bytes))
 
@@ -57,7 +58,7 @@ class SavedSizes:
             await asyncio.sleep(SAVE_S)
             changed = []
             for name, (file, before) in list(self._saved.items()):
-                learned = _Learned(self._recipes[name].facts.findings.extra_bytes, self._sizer.demand[name].sized_tokens)
+                learned = _Learned(self._recipes[name].facts.findings.extra_bytes, self._sizer.demand[Replica(name)].sized_tokens)
                 if learned != before:
                     self._saved[name] = file, learned
                     changed.append((file, learned))

@@ -5,6 +5,7 @@ import time
 from itertools import islice
 from typing import Final
 
+from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Stage
@@ -119,7 +120,7 @@ class SpareKeeper:
 
     def _would_take(self, name: str) -> bool:
         """Return whether the model's next load would take a spare. One that sleeps only wakes."""
-        held = self._cache.get(name)
+        held = self._cache.get(Replica(name))
         return (
             name in self._policy.models
             and not (held and held.awake)
@@ -127,7 +128,7 @@ class SpareKeeper:
         )
 
     def _launch_of(self, name: str) -> Launch:
-        recipe, held = self._recipes[name], self._cache.get(name)
+        recipe, held = self._recipes[name], self._cache.get(Replica(name))
         if held is not None and held.stage is Stage.LOADING:
             cards = held.footprint.cards if held.footprint else ()
         else:

@@ -5,6 +5,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
+from roost.cluster.replica import Replica, replicas_from_wire, replicas_to_wire
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
 from roost.service.telemetry.logs import get_logger
 
@@ -19,12 +20,12 @@ class FormerReplicas:
     def __init__(self, folder: Path, node_id: str) -> None:
         self._file = folder / (f"replicas-{node_id}.json" if node_id else "replicas.json")
 
-    def read(self) -> list[str] | None:
-        """Return the replicas' names, or None if the last stop was not part of a rollout."""
+    def read(self) -> tuple[Replica, ...] | None:
+        """Return the replicas, or None if the last stop was not part of a rollout."""
         try:
             match json.loads(self._file.read_bytes()):
                 case {"version": version, "replicas": list(names)} if version == VERSION and all(isinstance(each, str) for each in names):
-                    return names
+                    return replicas_from_wire(names)
             why = f"it is not version {VERSION} of a list of replicas"
         except FileNotFoundError, NotADirectoryError:
             return None
@@ -33,13 +34,13 @@ class FormerReplicas:
         log.warning("former_replicas_not_read", file=str(self._file), why=why)
         return None
 
-    def write(self, names: Collection[str] | None) -> None:
-        """Save the names, or with None remove the file."""
+    def write(self, replicas: Collection[Replica] | None) -> None:
+        """Save the replicas, or with None remove the file."""
         try:
-            if names is None:
+            if replicas is None:
                 self._file.unlink(missing_ok=True)
             else:
                 make_folder(self._file.parent, PRIVATE_FOLDER)
-                replace_private(self._file, json.dumps({"version": VERSION, "replicas": sorted(names)}).encode())
+                replace_private(self._file, json.dumps({"version": VERSION, "replicas": replicas_to_wire(sorted(replicas))}).encode())
         except OSError as error:
             log.warning("former_replicas_not_saved", file=str(self._file), why=str(error), fix="give the worker a writable --state-dir")

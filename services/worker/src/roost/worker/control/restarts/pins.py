@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from roost.cluster.errors import RoostError, UnknownModel
-from roost.cluster.models.replica_names import further_replicas, model_of, number_of, numbered, replica_name
+from roost.cluster.replica import Replica, further_replicas
 from roost.placement.state.failures import backoff_s
 from roost.service.telemetry.logs import get_logger
 from roost.worker.execution.runtime import Runtime
@@ -19,52 +19,52 @@ log = get_logger()
 
 async def keep_pinned(runtime: Runtime) -> None:
     """Keep the models of `runtime.pins` loaded and pinned, until cancelled. A pin waits for a model that the worker does not know yet."""
-    keepers: dict[str, asyncio.Task[None]] = {}
+    keepers: dict[Replica, asyncio.Task[None]] = {}
     async with task_scope() as tasks:
         while True:
-            keepers = {name: task for name, task in keepers.items() if not task.done()}
+            keepers = {replica: task for replica, task in keepers.items() if not task.done()}
             await _follow_renames(runtime)
             await _follow_single_models(runtime)
-            for name in sorted(runtime.pins.names - keepers.keys()):
-                keepers[name] = tasks.create_task(_keep(runtime, name), name="pinned model")
+            for replica in sorted(runtime.pins.replicas - keepers.keys()):
+                keepers[replica] = tasks.create_task(_keep(runtime, replica), name="pinned model")
             await asyncio.sleep(CHECK_S)
 
 
 async def _follow_renames(runtime: Runtime) -> None:
     """Move each pin whose name has become another name of a model to that model."""
     catalogue, pins = runtime.core.catalogue, runtime.pins
-    for name in [name for name in pins.names if model_of(name) not in catalogue]:
+    for replica in [replica for replica in pins.replicas if replica.model not in catalogue]:
         with suppress(UnknownModel):
-            pins.add(replica_name(catalogue.get(model_of(name)).name, number_of(name)))
-            pins.discard(numbered(model_of(name), number_of(name)))
+            pins.add(Replica(catalogue.get(replica.model).name, replica.number))
+            pins.discard(replica)
             await pins.save()
 
 
 async def _follow_single_models(runtime: Runtime) -> None:
     """Give the first replica the pin of another that is gone, if the model can now have only one."""
     core, pins = runtime.core, runtime.pins
-    for name in sorted(pins.names):
-        model = model_of(name)
-        is_orphaned = model not in pins.names and name not in core.cache.replica_names(model)
+    for replica in sorted(pins.replicas):
+        model = replica.model
+        is_orphaned = Replica(model) not in pins.replicas and replica not in core.cache.replicas_of(model)
         if is_orphaned and model in core.catalogue and not core.catalogue.get(model).can_replicate:
-            pins.add(model)
-            pins.discard(name)
+            pins.add(Replica(model))
+            pins.discard(replica)
             await pins.save()
 
 
-async def _keep(runtime: Runtime, name: str) -> None:
+async def _keep(runtime: Runtime, replica: Replica) -> None:
     """Keep one model pinned until its pin is removed. Loads back off while the model fails."""
     core, attempts, attempted_at = runtime.core, 0, 0.0
-    model = model_of(name)
-    while name in runtime.pins.names:
-        resident, waited_s = core.cache.get(name), time.monotonic() - attempted_at
+    model = replica.model
+    while replica in runtime.pins.replicas:
+        resident, waited_s = core.cache.get(replica), time.monotonic() - attempted_at
         is_pinned = resident is not None and resident.is_pinned
         if not is_pinned and model in core.catalogue and not core.is_draining:
             # A reload or a change of its entry clears the failures, and may have removed their cause.
             attempts = attempts if core.failures.snapshot.keys() & {model, further_replicas(model)} else 0
             if waited_s >= backoff_s(attempts):
                 try:
-                    await runtime.restore_pin(name)
+                    await runtime.restore_pin(replica)
                 except RoostError as error:
                     log.warning("pinned_model_not_loaded", model=model, why=str(error), fix=f"to stop trying, run `roost unpin {model}`")
                 attempts, attempted_at = attempts + 1, time.monotonic()

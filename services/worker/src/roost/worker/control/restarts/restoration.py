@@ -13,9 +13,9 @@ from typing import Final
 from roost.cluster.errors import NoCapacity, RoostError, WorkerDraining
 from roost.cluster.memory.victims import Victims
 from roost.cluster.model_spec import engine_kind
-from roost.cluster.models.replica_names import model_of, number_of, numbered
 from roost.cluster.readiness import BLOCKED, LEAVING, MAX_PROBLEM, READY, RESTORING, blocked_remedy
 from roost.cluster.redaction import without_secrets
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.placement.state.failures import backoff_s
 from roost.service.catalogue_file import CatalogueFile
@@ -47,16 +47,16 @@ class Restoration:
 
     def __init__(self, runtime: Runtime, file: CatalogueFile, former: FormerReplicas, list_peers: ListPeers, on_change: OnChange) -> None:
         self.readiness = READY
-        self.problems: dict[str, str] = {}
+        self.problems: dict[Replica, str] = {}
         self._runtime = runtime
         self._core = runtime.core
         self._file = file
         self._former = former
         self._list_peers = list_peers
         self._on_change = on_change
-        names = former.read()
-        self._has_record = names is not None
-        self._owed = {spec.name for spec in file.catalogue if spec.is_kept} if names is None else set(names)
+        replicas = former.read()
+        self._has_record = replicas is not None
+        self._owed = {Replica(spec.name) for spec in file.catalogue if spec.is_kept} if replicas is None else set(replicas)
         runtime.on_operators_unload = self._release
         self._update()
 
@@ -66,7 +66,7 @@ class Restoration:
             await self._wait_for_minimums(is_linked)
             return
         async with task_scope() as tasks:
-            await asyncio.gather(*(tasks.create_task(self._restore(name), name="restoration") for name in sorted(self._owed)))
+            await asyncio.gather(*(tasks.create_task(self._restore(replica), name="restoration") for replica in sorted(self._owed)))
         if self.readiness != LEAVING:
             self._former.write(None)
 
@@ -78,15 +78,16 @@ class Restoration:
     def save(self, changing: Iterable[str]) -> None:
         """Record the replicas that the next process is to load: those that have worked, such as the models `changing`, and those owed."""
         cache, catalogue = self._core.cache, self._file.catalogue
-        names = {each.name for each in (*cache.resident, *cache.waiting) if each.stage is Stage.READY or each.is_restart}
-        names.update(model for model in changing if model not in map(model_of, names))
-        specs = {name: catalogue.get(model_of(name)) for name in names if model_of(name) in catalogue}
-        names = {name for name, spec in specs.items() if not (spec.is_found and engine_kind(spec.engine).is_external)}
-        self._former.write(names.union(self._owed if self._has_record else self.problems))
+        replicas = {each.replica for each in (*cache.resident, *cache.waiting) if each.stage is Stage.READY or each.is_restart}
+        listed = {each.model for each in replicas}
+        replicas.update(Replica(model) for model in changing if model not in listed)
+        specs = {replica: catalogue.get(replica.model) for replica in replicas if replica.model in catalogue}
+        replicas = {replica for replica, spec in specs.items() if not (spec.is_found and engine_kind(spec.engine).is_external)}
+        self._former.write(replicas.union(self._owed if self._has_record else self.problems))
 
     def _release(self, model: str) -> None:
-        self._owed = {each for each in self._owed if model_of(each) != model}
-        self.problems = {name: why for name, why in self.problems.items() if model_of(name) != model}
+        self._owed = {each for each in self._owed if each.model != model}
+        self.problems = {replica: why for replica, why in self.problems.items() if replica.model != model}
         self._update()
 
     def _update(self) -> None:
@@ -95,22 +96,22 @@ class Restoration:
         self.readiness = RESTORING if self._owed else READY
         if self.problems:
             self.readiness = BLOCKED
-        problem = "; ".join([why if model_of(name) in why else f"{model_of(name)}: {why}" for name, why in sorted(self.problems.items())])
+        problem = "; ".join([why if replica.model in why else f"{replica.model}: {why}" for replica, why in sorted(self.problems.items())])
         problem = without_secrets(problem).encode("utf-8", "replace").decode()
         self._on_change(self.readiness, problem[:MAX_PROBLEM], self._owed_models())
 
     def _owed_models(self) -> set[str]:
-        return set(map(model_of, self._owed))
+        return {each.model for each in self._owed}
 
-    def _set_problem(self, replica: str, why: str) -> None:
+    def _set_problem(self, replica: Replica, why: str) -> None:
         if why and replica not in self.problems:
-            log.error("rollout_blocked", model=model_of(replica), why=why, fix=blocked_remedy(self._core.node_id))
+            log.error("rollout_blocked", model=replica.model, why=why, fix=blocked_remedy(self._core.node_id))
         self.problems.pop(replica, None)
         if why:
             self.problems[replica] = why
         self._update()
 
-    async def _restore(self, replica: str) -> None:
+    async def _restore(self, replica: Replica) -> None:
         """Load a replica. After a failure, try again once its entry has changed or its backoff has passed."""
         attempts = 0
         while replica in self._owed and (why := await self._attempt(replica, is_retry=attempts > 0)) and replica in self._owed:
@@ -125,25 +126,25 @@ class Restoration:
         self._owed.discard(replica)
         self._set_problem(replica, "")
 
-    async def _attempt(self, replica: str, *, is_retry: bool) -> str:
+    async def _attempt(self, replica: Replica, *, is_retry: bool) -> str:
         """Return why a replica blocks the rollout, or "" if it is back or no longer wanted here."""
-        model, cache = model_of(replica), self._core.cache
+        model, cache = replica.model, self._core.cache
         if model not in self._core.catalogue:
             refusal = self._file.refusals.get(model)
             return "" if refusal is None or refusal.field == "workers" else str(refusal)
         spec, is_cold = self._core.catalogue.get(model), cache.find(replica) is CacheResult.COLD_START
-        if is_cold and spec.copies.at_most and await self._count_elsewhere(model) + len(cache.replica_names(model)) >= spec.copies.at_most:
+        if is_cold and spec.copies.at_most and await self._count_elsewhere(model) + len(cache.replicas_of(model)) >= spec.copies.at_most:
             return ""
         return await self._load(replica, is_retry=is_retry and is_cold)
 
     async def _count_elsewhere(self, model: str) -> int:
         return sum([ready_count(each, model) for each in (await self._list_peers()).values()])
 
-    async def _load(self, replica: str, *, is_retry: bool) -> str:
-        model = model_of(replica)
+    async def _load(self, replica: Replica, *, is_retry: bool) -> str:
+        model = replica.model
         try:
             victims = Victims(evicts_no_other=is_retry)
-            await self._runtime.load(numbered(model, number_of(replica)), leaving=victims, cause=Cause("restarted", "in a rollout"))
+            await self._runtime.load(replica, leaving=victims, cause=Cause("restarted", "in a rollout"))
         except WorkerDraining:  # it takes no part in serving, and its next process gets the record
             await asyncio.sleep(CHECK_S)
             while self._core.is_draining:  # noqa: ASYNC110
@@ -162,11 +163,11 @@ class Restoration:
         plans_until = time.monotonic() + PLAN_S
         while self._owed:
             peers = [each for each in (await self._list_peers()).values() if not each.draining]
-            for model in sorted(self._owed):
+            for model in sorted(self._owed_models()):
                 if not self._is_short(model, peers, may_be_planned=time.monotonic() < plans_until):
                     self._release(model)
                 elif (failure := self._core.failures.snapshot.get(model)) is not None:
-                    self._set_problem(model, failure.why or "it fails here")
+                    self._set_problem(Replica(model), failure.why or "it fails here")
             if self._owed:
                 await asyncio.sleep(2 * CHECK_S)
 
@@ -178,6 +179,6 @@ class Restoration:
         here = len(core.cache.serving(model))
         if elsewhere + here >= core.catalogue.get(model).copies.at_least_at(time.time()):
             return False
-        is_loading = len(core.cache.replica_names(model)) > here or model in core.tiers.fetches
+        is_loading = len(core.cache.replicas_of(model)) > here or model in core.tiers.fetches
         is_loading |= any(status.name == model and status.phase != MODEL_PHASE_READY for each in peers for status in each.models)
         return may_be_planned or is_loading or (not here and model in core.failures.snapshot)

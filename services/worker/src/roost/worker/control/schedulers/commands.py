@@ -7,7 +7,7 @@ from typing import Final
 from google.rpc import code_pb2
 
 from roost.cluster.errors import NoCapacity, RoostError
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import model_of
 from roost.scheduler.admin.codec import command_from_wire
 from roost.scheduler.admin.commands import (
     Action,

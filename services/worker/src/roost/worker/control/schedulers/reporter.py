@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from roost.cluster.gpu_status import GpuStatus
 from roost.cluster.readiness import MAX_OWED_MODELS
+from roost.cluster.replica import ModelOrReplica
 from roost.cluster.worker_state import DecisionOutcome, ModelFailure, WorkerState
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.worker_core import WorkerCore
@@ -57,7 +58,7 @@ class Reporter:
         return self._reports.epoch_state.epoch
 
     @property
-    def failing(self) -> Mapping[str, ModelFailure]:
+    def failing(self) -> Mapping[ModelOrReplica, ModelFailure]:
         """The consecutive load and request failures of each model that is currently failing."""
         return self._reports.failing
 

@@ -15,6 +15,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed, ModelTooLarge, NoCapacity, RoostError
 from roost.cluster.memory.victims import Victims
+from roost.cluster.replica import Replica
 from roost.service.telemetry.logs import get_logger
 from roost.worker.control.servers.standby import Standby
 from roost.worker.driver import EffectDriver
@@ -148,7 +149,7 @@ class ServerSync:
         await server.renew()
         for spec in specs if unexpected else ():
             model, cache = Server.of(spec).model, self._runtime.core.cache
-            if (key := server.endpoints.key(model)) in unexpected and cache.get(spec.name) is None:
+            if (key := server.endpoints.key(model)) in unexpected and cache.get(Replica(spec.name)) is None:
                 unexpected.remove(key)
                 await self._adopt_or_purge(server, spec, model)
 

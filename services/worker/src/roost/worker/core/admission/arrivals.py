@@ -5,6 +5,7 @@ from collections.abc import Callable
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import Preempted, RoostError, WorkerDraining
 from roost.cluster.names import BACKGROUND
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.worker.core.agent_tasks import TaskStep
@@ -62,7 +63,7 @@ class JobArrivals:
         max_tokens: int,
         need: CacheNeed,
         step: TaskStep,
-        choose_replica: Callable[[ModelSpec], str] | None = None,
+        choose_replica: Callable[[ModelSpec], Replica] | None = None,
     ) -> Job:
         """Accept a request: queue it, and start loading its model if needed.
 
@@ -81,7 +82,7 @@ class JobArrivals:
             spec, adapter = self._catalogue.get(request.model), ""
             if spec.base:
                 spec, adapter = self._catalogue.get(spec.base), spec.name
-            replica = spec.name
+            replica = Replica(spec.name)
             if choose_replica is not None and not self._fetches.must_fetch(adapter or spec.name):
                 replica = choose_replica(spec)
             self._check_queue(replica, adapter, tenant, now, is_background=is_background)
@@ -100,7 +101,7 @@ class JobArrivals:
         # A request that waited in the scheduler for this load counts as a join, not as a hit.
         result = _JOIN if found is _HIT and request.waited_for_load else found
         job = Job(
-            spec.name,
+            replica,
             request.priority,
             now,
             result,
@@ -111,7 +112,6 @@ class JobArrivals:
             caller=request.caller,
             is_background=is_background,
             turn_of=request.tenant or NO_TENANT,
-            replica=replica if lease.residency.name == replica else spec.name,
         )
         self._expiry.claim(job.model, job.caller, now)
         job.deadline = deadline
@@ -133,23 +133,23 @@ class JobArrivals:
         self._start_or_queue(job, found, waited_s, now)
         return job
 
-    def _check_queue(self, name: str, adapter: str, tenant: Tenant | None, now: float, *, is_background: bool) -> None:
+    def _check_queue(self, replica: Replica, adapter: str, tenant: Tenant | None, now: float, *, is_background: bool) -> None:
         """Raise WorkerDraining, Preempted or NoCapacity unless the worker can take one more request."""
         slots = self._slots
         if self._dispatcher.is_draining:
             raise WorkerDraining(self._node_id)
         if is_background:
-            if len(slots.background_queue) >= slots.queue_capacity or self._fetches.would_add_fetch(adapter or name):
+            if len(slots.background_queue) >= slots.queue_capacity or self._fetches.would_add_fetch(adapter or replica.model):
                 raise Preempted
-        elif slots.is_full and slots.queue.over_share(tenant) is None and not self._starts_at_once(name, adapter):
+        elif slots.is_full and slots.queue.over_share(tenant) is None and not self._starts_at_once(replica, adapter):
             raise slots.queue_full_error(self._queue_space_in_s(now))
 
     def _acquire(  # noqa: PLR0913, PLR0917
         self,
         spec: ModelSpec,
-        replica: str,
+        replica: Replica,
         adapter: str,
-        spare_copies: tuple[str, ...],
+        spare_copies: tuple[Replica, ...],
         tenant: Tenant | None,
         priority: int,
         need: CacheNeed,
@@ -183,19 +183,19 @@ class JobArrivals:
         self._slots.admit(job, now, waited_s)
         self._dispatcher.grant(now)  # a job whose model is ready may bypass jobs that wait for a load
 
-    def _starts_at_once(self, name: str, adapter: str) -> bool:
+    def _starts_at_once(self, replica: Replica, adapter: str) -> bool:
         """Return whether a new request needs no place in the queue, so that other models' backlogs cannot shut it out."""
-        residency = self._cache.get(name)
-        if residency is None or not residency.takes_new_requests or self._fetches.must_fetch(adapter or name):
+        residency = self._cache.get(replica)
+        if residency is None or not residency.takes_new_requests or self._fetches.must_fetch(adapter or replica.model):
             return False
-        return self._slots.has_slot_for(residency) and not self._slots.waits.is_awaited(name)
+        return self._slots.has_slot_for(residency) and not self._slots.waits.is_awaited(replica)
 
     def position(self, request: IncomingRequest, now: float, *, waited_s: float = 0.0) -> int:
         """Count the queued jobs that would run before this request if it arrived now."""
         model = self._catalogue.resolve_alias(request.model)
         if model in self._catalogue:
             model = self._catalogue.get(model).base or model
-        return self._slots.position(model, request.requested_priority or request.priority, now, waited_s, request.tenant)
+        return self._slots.position(Replica(model), request.requested_priority or request.priority, now, waited_s, request.tenant)
 
     def _enable_fair_sharing(self, tenant: Tenant | None) -> Tenant:
         """Turn on fair sharing of model memory between tenants, if it is not on yet.
@@ -221,7 +221,7 @@ class JobArrivals:
         if self._slots.busy:
             return self._times.mean_service_s() / self._slots.busy
         loads = [
-            residency.load_started_at + self._expected.load_s(residency.name) - now
+            residency.load_started_at + self._expected.load_s(residency.model) - now
             for residency in self._cache.resident
             if residency.stage is Stage.LOADING
         ]

@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Final
 
 from roost.cluster.errors import DeadlineImpossible
+from roost.cluster.replica import Replica
 from roost.cluster.tracking.run_times import RunTimes
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.model_cache import ModelCache
@@ -41,22 +42,22 @@ class DeadlineAdmission:
         """
         return JobDeadline(now + left_s, left_s + waited_s, max_tokens, self._run_times.estimate(model, max_tokens, now))
 
-    def check_arrival(self, name: str, deadline: JobDeadline, ahead: int, newest_first: Iterator[Holder], now: float) -> None:
-        """Raise DeadlineImpossible if a new request for the replica `name` is expected to miss its deadline.
+    def check_arrival(self, replica: Replica, deadline: JobDeadline, ahead: int, newest_first: Iterator[Holder], now: float) -> None:
+        """Raise DeadlineImpossible if a new request for a replica is expected to miss its deadline.
 
         Its queueing delay is estimated from `ahead`, the number of requests queued before it, and from `newest_first`, an iterator over the
         worker's running and queued requests.
         """
-        residency = self._cache.get(name)
+        residency = self._cache.get(replica)
         if residency is None or residency.stage is not Stage.READY or not deadline.run.high_s:
             return
         slots, left_s, model = self._slots, deadline.at - now, residency.model
         if slots.foreground_busy >= slots.slots:
-            runnable = sum([slots.foreground(each.name)[1] for each in self._cache.resident if each.stage is Stage.READY])
+            runnable = sum([slots.foreground(each.replica)[1] for each in self._cache.resident if each.stage is Stage.READY])
             wait_s = self._wait_s(min(ahead, runnable), slots.slots, newest_first)
-        elif not residency.can_run and not slots.background.get(name, (0, 0))[0]:  # the model is at its own concurrency limit
-            same_model = (each for each in newest_first if each.replica == name)
-            wait_s = self._wait_s(min(ahead, slots.queued(name)), max(1, slots.running(name)), same_model)
+        elif not residency.can_run and not slots.background.get(replica, (0, 0))[0]:  # the model is at its own concurrency limit
+            same_model = (each for each in newest_first if each.replica == replica)
+            wait_s = self._wait_s(min(ahead, slots.queued(replica)), max(1, slots.running(replica)), same_model)
         elif _has_queued_too_long(deadline, now):
             raise self._rejection(model, left_s, 0.0, deadline.run.low_s, now)
         else:

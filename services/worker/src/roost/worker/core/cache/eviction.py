@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
+from roost.cluster.replica import Replica
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.cache.victims import CostAware, LeastRecentlyUsed, Rank, VictimOrder
 
@@ -46,8 +47,8 @@ class GhostCache:
         self._free_bytes -= size_bytes
         while self._free_bytes < 0 and self._resident:
             victim = min(self._resident.values(), key=lambda each: self.order.rank(each, now))
-            self._free_bytes += self._resident.pop(victim.name).size_bytes
-        loaded = self._resident[name] = Residency(self._uses, name, size_bytes, ready_at=-math.inf)
+            self._free_bytes += self._resident.pop(victim.model).size_bytes
+        loaded = self._resident[name] = Residency(self._uses, Replica(name), size_bytes, ready_at=-math.inf)
         return loaded
 
     def __repr__(self) -> str:

@@ -7,6 +7,7 @@ from typing import Final
 from roost.cluster.errors import Preempted
 from roost.cluster.memory.pools import Holding
 from roost.cluster.names import BACKGROUND
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import AgentTasks
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.tuning.values import DEFAULT_TUNING
@@ -22,7 +23,7 @@ UNKNOWN_FOR_S: Final = 1.0  # until a load has reached every sidecar, and the re
 BLOCKED_FOR_S: Final = 5.0  # before a load whose victims are blocked looks for others
 LATE_BLOCK_S: Final = 600.0  # a third of the longest that a request waits by default
 
-TasksOf = Callable[[str, float], AgentTasks | None]
+TasksOf = Callable[[Replica, float], AgentTasks | None]
 """Returns a model's unfinished tasks at a given time, or None if it has none."""
 
 
@@ -33,10 +34,10 @@ class Evictor:
         self,
         table: ResidencyTable,
         order: VictimOrder,
-        keeps: Callable[[str], bool],
+        keeps: Callable[[Replica], bool],
         max_sleepers: int,
         tasks_of: TasksOf,
-        overdue_after_s: Callable[[str], float],
+        overdue_after_s: Callable[[Replica], float],
     ) -> None:
         self._overdue_after_s = overdue_after_s
         self._tasks_of = tasks_of
@@ -49,15 +50,15 @@ class Evictor:
 
     def free_memory(
         self, wanted: Holding, head: Residency | None, tenant: Tenant | None, effects: list[CacheEffect], now: float
-    ) -> set[str]:
+    ) -> set[Replica]:
         """Evict models to free the amount of memory `wanted`.
 
-        Idle models are evicted at once. Busy models must finish their requests first, and their names are returned. `head` is the model
+        Idle models are evicted at once. Busy models must finish their requests first, and are returned. `head` is the model
         waiting to load, or None if the aim is only to get back within the memory budget.
         """
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
-        named = {name: place for place, name in enumerate(() if head is None else head.in_place_of)}
-        candidates = [each for each in self._victims(now) if head is None or each.name != head.name or each.awake is None]
+        named = {replica: place for place, replica in enumerate(() if head is None else head.in_place_of)}
+        candidates = [each for each in self._victims(now) if head is None or each.replica != head.replica or each.awake is None]
         if head is not None and self._table.has_priorities:
             candidates = self._less_urgent(candidates, wanted, head.urgency, now)
         if head is not None and tenant is not None:
@@ -65,17 +66,18 @@ class Evictor:
             # The models that are spared for their priority and those spared for their tenant may leave too little together.
             if not self._table.has_priorities or self._budget.fits_after(wanted, [*closing, *fair], Holding(0)):
                 candidates = fair
-        holder = None if head is None else self._table.port_holder(head.name)
+        holder = None if head is None else self._table.port_holder(head.replica)
         displaced = [] if holder is None or holder.stage is Stage.CLOSING else [holder]
         displaced += [] if head is None else head.displaced_siblings
         others = sorted(
-            [each for each in candidates if each is not holder and each not in displaced], key=lambda each: named.get(each.name, math.inf)
+            [each for each in candidates if each is not holder and each not in displaced],
+            key=lambda each: named.get(each.replica, math.inf),
         )
         victims = self._choose(wanted, [*closing, *displaced], others)
         victims += [
             each for each in displaced if each.stage is not Stage.LOADING or each.urgency == BACKGROUND
         ]  # its own requests run first
-        draining: set[str] = set()
+        draining: set[Replica] = set()
         if head is not None and self._must_wait(head, victims, now):
             return draining
         for victim in victims:
@@ -85,7 +87,7 @@ class Evictor:
                 self._preempt(victim, head, tenant, now)
             if victim.is_in_use:
                 self._table.set_draining(victim, is_draining=True)
-                draining.add(victim.name)
+                draining.add(victim.replica)
             elif victim.stage is not Stage.CLOSING:  # a sleeper may just have given its RAM to another victim
                 effects += self._evict(victim, wanted, head, None if victim in displaced else [*closing, *victims], now)
         return draining
@@ -136,7 +138,7 @@ class Evictor:
         return sum([each.awake is not None and each.stage is not Stage.LOADING for each in self._table.resident.values()])
 
     def _stoppable_sleepers(self) -> list[Residency]:
-        return [each for each in self._table.resident.values() if each.stage is Stage.ASLEEP and each.name not in self._table.waiting]
+        return [each for each in self._table.resident.values() if each.stage is Stage.ASLEEP and each.replica not in self._table.waiting]
 
     def _must_wait(self, head: Residency, victims: list[Residency], now: float) -> bool:
         """Return whether a load leaves its victims alone for now. Record those that are blocked."""
@@ -157,20 +159,20 @@ class Evictor:
         if not residency.running:
             return False
         since = residency.running_since
-        return since <= residency.wanted_since + LATE_BLOCK_S and now - since > self._overdue_after_s(residency.name)
+        return since <= residency.wanted_since + LATE_BLOCK_S and now - since > self._overdue_after_s(residency.replica)
 
-    def forced_out(self, wanted: Holding, head: Residency, now: float) -> list[str]:
+    def forced_out(self, wanted: Holding, head: Residency, now: float) -> list[Replica]:
         """Return the models that the worker's own limits would evict for the load `head`, whatever other workers hold."""
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
-        candidates = sorted(self._victims(now), key=lambda each: each.name not in head.in_place_of)
-        return [each.name for each in self._budget.victims(wanted, closing, candidates, NOT_SHARED)]
+        candidates = sorted(self._victims(now), key=lambda each: each.replica not in head.in_place_of)
+        return [each.replica for each in self._budget.victims(wanted, closing, candidates, NOT_SHARED)]
 
-    def give_way(self, share: RamShare, effects: list[CacheEffect], now: float) -> set[str]:
+    def give_way(self, share: RamShare, effects: list[CacheEffect], now: float) -> set[Replica]:
         """Evict the models whose RAM other workers need. Return those that must finish their requests first."""
         load = share.for_load
-        cause = Cause("low_memory") if load is None else Cause("evicted", load.name)
-        draining: set[str] = set()
-        for victim in [each for each in self._victims(now) if each.name in share.giving_way]:
+        cause = Cause("low_memory") if load is None else Cause("evicted", str(load.name))
+        draining: set[Replica] = set()
+        for victim in [each for each in self._victims(now) if each.replica.key in share.giving_way]:
             victim.wanted_since = min(victim.wanted_since, now)
             if load is not None and self.is_blocked(victim, now):
                 continue
@@ -178,7 +180,7 @@ class Evictor:
                 self._clear_queue(victim, 0 if load is None else load.priority, effects, now)
             if victim.is_in_use:
                 self._table.set_draining(victim, is_draining=True)
-                draining.add(victim.name)
+                draining.add(victim.replica)
             else:
                 effects.append(self._table.close(victim, is_eviction=True, cause=cause))
                 victim.closing_since = now
@@ -192,37 +194,37 @@ class Evictor:
         known_at = min(victim.ready_at, victim.load_started_at + UNKNOWN_FOR_S)  # a later request may be the agent's own user's
         if head.queued_at >= known_at or victim.is_draining or victim.stage is not Stage.READY:
             return False
-        tasks = self._tasks_of(victim.name, now)
+        tasks = self._tasks_of(victim.replica, now)
         if tasks is None or tasks.priority < head.urgency:
             return False
         turn_ends_at = victim.ready_at + DEFAULT_TUNING.turn_loads * (tasks.reload_s + tasks.prefill_s)
         return now < turn_ends_at < head.must_start_at
 
-    def likely_gpus(self, wanted: Holding, now: float, in_place_of: tuple[str, ...] = ()) -> tuple[int, ...]:
+    def likely_gpus(self, wanted: Holding, now: float, in_place_of: tuple[Replica, ...] = ()) -> tuple[int, ...]:
         """Return the GPUs that a load would probably get. A tenant's share may choose other victims."""
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
-        candidates = sorted(self._victims(now), key=lambda each: (each.name not in in_place_of, not each.is_draining))
+        candidates = sorted(self._victims(now), key=lambda each: (each.replica not in in_place_of, not each.is_draining))
         return self._budget.gpus_after(wanted, closing, candidates)
 
     def is_protected(self, residency: Residency, now: float) -> bool:
         """Return whether background work must leave the model in memory: other requests use it, did so lately, or it is kept."""
-        return now < residency.recent_until or self._keeps(residency.name) or residency.urgency != BACKGROUND
+        return now < residency.recent_until or self._keeps(residency.replica) or residency.urgency != BACKGROUND
 
     def is_kept(self, residency: Residency, now: float) -> bool:
         """Return whether the model has a minimum replica count, or agents are expected back."""
-        return self._keeps(residency.name) or self._tasks_of(residency.name, now) is not None
+        return self._keeps(residency.replica) or self._tasks_of(residency.replica, now) is not None
 
     def priority_of(self, residency: Residency, now: float) -> int:
         """Return the priority of the model's recent requests. For a kept model (`min_copies`), they count however long ago they were."""
-        recent = residency.priority if now < residency.priority_until or self._keeps(residency.name) else 0
+        recent = residency.priority if now < residency.priority_until or self._keeps(residency.replica) else 0
         return max(residency.urgency, recent)
 
     def has_free_memory_for(self, head: Residency, now: float) -> bool:
         """Return whether a load for background requests fits after evicting only idle models that are not protected."""
-        resident = self._table.resident.get(head.name)
+        resident = self._table.resident.get(head.replica)
         evictable = [each for each in self._victims(now) if each is not resident and not (each.is_in_use or self.is_protected(each, now))]
         evictable += [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
-        holder = self._table.port_holder(head.name)
+        holder = self._table.port_holder(head.replica)
         return (holder is None or holder in evictable) and self._budget.fits_after(needs_of(head, resident), evictable, Holding(0))
 
     def _less_urgent(self, candidates: list[Residency], wanted: Holding, urgency: int, now: float) -> list[Residency]:
@@ -254,8 +256,8 @@ class Evictor:
         if self.fair is None:
             return candidates
         named = head.in_place_of if any(lease.tenant is None for lease in head.leases) else ()
-        unnamed = [each for each in candidates if each.name not in named and each.name != head.name]
-        evictable = self.fair.evictable(unnamed, self._table.resident, head.name, wanted, tenant, now)
+        unnamed = [each for each in candidates if each.replica not in named and each.replica != head.replica]
+        evictable = self.fair.evictable(unnamed, self._table.resident, head.replica, wanted, tenant, now)
         return [each for each in candidates if each in evictable or each not in unnamed]
 
     def _preempt(self, victim: Residency, head: Residency, tenant: Tenant, now: float) -> None:
@@ -294,7 +296,7 @@ class Evictor:
             and (residency.stage in (Stage.READY, Stage.ASLEEP) or (residency.stage is Stage.LOADING and not is_busy(residency)))
         ]
         rank, keeps = self._order.rank, self._keeps
-        held = {each for each in candidates if not each.is_draining and self._tasks_of(each.name, now) is not None}
+        held = {each for each in candidates if not each.is_draining and self._tasks_of(each.replica, now) is not None}
         is_drain_begun = bool(self._table.draining)  # an agent's next tool call must not undo that choice
         return sorted(
             candidates,
@@ -304,7 +306,7 @@ class Evictor:
                 is_busy(each),
                 not each.is_draining,
                 each.stage is Stage.ASLEEP,
-                keeps(each.name),
+                keeps(each.replica),
                 each in held,
                 has_priorities and now < each.recent_until,
                 each.is_in_use,

@@ -15,8 +15,8 @@ import math
 
 from roost.cluster.errors import ModelTooLarge, NoCapacity, Preempted, RoostError
 from roost.cluster.memory.pools import Holding
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import BACKGROUND
+from roost.cluster.replica import Replica
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.evictor import Evictor
 from roost.worker.core.cache.residency import CacheEffect, Cause, Residency, Stage, StartLoad
@@ -52,7 +52,7 @@ class LoadStarter:
             return ()
         self._may_have_wanted = True
         weightless = [
-            waiting for waiting in self._table.waiting.values() if _is_weightless(waiting) and waiting.name not in self._table.resident
+            waiting for waiting in self._table.waiting.values() if _is_weightless(waiting) and waiting.replica not in self._table.resident
         ]
         effects: list[CacheEffect] = [self._table.start_load(residency, (), now) for residency in weightless]  # these need no memory
         if self._table.has_priorities:
@@ -60,13 +60,13 @@ class LoadStarter:
         draining = self._serve_queue(effects, now)
         if self._budget.share.giving_way:
             draining |= self._evictor.give_way(self._budget.share, effects, now)
-        for name in [each for each in self._table.draining if each not in draining and each not in self._table.waiting]:
-            self._table.set_draining(self._table.draining[name], is_draining=False)
+        for replica in [each for each in self._table.draining if each not in draining and each not in self._table.waiting]:
+            self._table.set_draining(self._table.draining[replica], is_draining=False)
         return tuple(effects)
 
-    def _serve_queue(self, effects: list[CacheEffect], now: float) -> set[str]:
+    def _serve_queue(self, effects: list[CacheEffect], now: float) -> set[Replica]:
         """Start the loads that fit, up to one that must wait for memory. Return the models that drain."""
-        while unblocked := {name: each for name, each in self._table.waiting.items() if not self._is_blocked(each, now)}:
+        while unblocked := {replica: each for replica, each in self._table.waiting.items() if not self._is_blocked(each, now)}:
             head, tenant = self._next_load(unblocked, now)
             self._line_up(head, now)
             self._size(head, effects, now)
@@ -85,16 +85,16 @@ class LoadStarter:
         self._line_up(None, now)
         return self._evictor.free_memory(Holding(0), None, None, effects, now) if self._budget.is_exceeded else set()
 
-    def _pass(self, head: Residency, waiting: dict[str, Residency], effects: list[CacheEffect], now: float) -> set[str]:
+    def _pass(self, head: Residency, waiting: dict[Replica, Residency], effects: list[CacheEffect], now: float) -> set[Replica]:
         """Serve the loads behind `head` on the GPUs that it does not wait for. Return the models that drain for them."""
-        draining: set[str] = set()
+        draining: set[Replica] = set()
         if len(self._budget.pools) <= 2 or (self.shared_ram is not None and self.shared_ram.is_contended):
             return draining
         passed, taken = [head], self._cards_awaited_by(head, now)
-        left = {name: each for name, each in waiting.items() if each is not head and self._table.waiting.get(name) is each}
+        left = {replica: each for replica, each in waiting.items() if each is not head and self._table.waiting.get(replica) is each}
         while left and taken:
             load, tenant = self._next_load(left, now)
-            del left[load.name]
+            del left[load.replica]
             self._keep_off(load, taken)
             if not self._may_pass(load, passed):
                 continue
@@ -111,21 +111,21 @@ class LoadStarter:
         return draining
 
     def _cards_awaited_by(self, load: Residency, now: float) -> tuple[int, ...]:
-        resident = self._table.resident.get(load.name)
+        resident = self._table.resident.get(load.replica)
         wanted = needs_of(load, resident)
         return self._evictor.likely_gpus(wanted, now, load.in_place_of) + (() if resident is None else resident.cards)
 
     def _may_pass(self, load: Residency, passed: list[Residency]) -> bool:
-        if load.footprint is None or not load.footprint.gpus or load.name in self._table.resident or load.urgency == BACKGROUND:
+        if load.footprint is None or not load.footprint.gpus or load.replica in self._table.resident or load.urgency == BACKGROUND:
             return False
-        if load.is_restart and self._table.siblings(load.name):  # it may have to displace them
+        if load.is_restart and self._table.siblings(load.replica):  # it may have to displace them
             return False
         fixed = [each for each in self._table.resident.values() if each.is_fixed]
         return self._budget.lacks_only_gpus([each.holding for each in (*passed, load)]) and self._budget.fits_beside(load.holding, fixed)
 
     def _siblings_in_the_way(self, load: Residency, now: float) -> tuple[Residency, ...]:
         """Return the replicas that a restart leaves no room for, as after a change of the entry or for a longer context."""
-        siblings = self._table.siblings(load.name) if load.is_restart else []
+        siblings = self._table.siblings(load.replica) if load.is_restart else []
         if not siblings:
             return ()
         if self._sizer is not None and not self._sizer.can_replicate(load.model):
@@ -135,15 +135,15 @@ class LoadStarter:
             each for each in self._table.resident.values() if each.is_fixed or (is_background and self._evictor.is_protected(each, now))
         ]
         anywhere = None if load.footprint is None else load.footprint._replace(avoided=())
-        return self._table.siblings_to_displace(load.name, Holding(load.size_bytes, anywhere), kept)
+        return self._table.siblings_to_displace(load.replica, Holding(load.size_bytes, anywhere), kept)
 
     def _keep_off(self, load: Residency, cards: tuple[int, ...]) -> None:
         """Let a load use any GPUs but these, and those of its model's other replicas."""
         if load.footprint is not None:
-            load.footprint = load.footprint._replace(avoided=(*self._table.sibling_cards(load.name, load.displaced_siblings), *cards))
+            load.footprint = load.footprint._replace(avoided=(*self._table.sibling_cards(load.replica, load.displaced_siblings), *cards))
 
     def _charge(self, load: Residency, tenant: Tenant | None, now: float) -> None:
-        started = self._table.resident.get(load.name)
+        started = self._table.resident.get(load.replica)
         if self.fair is not None and tenant is not None and started is not None and started.stage is Stage.LOADING:
             self.fair.charge(started, tenant, now)
 
@@ -163,31 +163,31 @@ class LoadStarter:
         if self.shared_ram is not None:
             self.shared_ram.line_up(head, now)
 
-    def _free_memory_for(self, head: Residency, tenant: Tenant | None, effects: list[CacheEffect], now: float) -> set[str]:
+    def _free_memory_for(self, head: Residency, tenant: Tenant | None, effects: list[CacheEffect], now: float) -> set[Replica]:
         """Evict for a load, unless it must first wait for another worker's. Return the models that drain for it."""
         share = self._budget.share
-        if not share.may_evict or head.name in share.giving_way:
+        if not share.may_evict or head.replica.key in share.giving_way:
             return set()
         head.displaced = tuple(dict.fromkeys((*head.displaced, *share.displaced)))
-        return self._evictor.free_memory(needs_of(head, self._table.resident.get(head.name)), head, tenant, effects, now)
+        return self._evictor.free_memory(needs_of(head, self._table.resident.get(head.replica)), head, tenant, effects, now)
 
-    def check_fit(self, name: str, wanted: Holding, leaving: tuple[Residency, ...] = ()) -> None:
+    def check_fit(self, replica: Replica, wanted: Holding, leaving: tuple[Residency, ...] = ()) -> None:
         """Raise ModelTooLarge or NoCapacity if no eviction could free the memory `wanted` and the port. The siblings `leaving` will go."""
-        if (error := self._budget.too_large(model_of(name), wanted)) is not None:
+        if (error := self._budget.too_large(replica.model, wanted)) is not None:
             raise error
-        if (holder := self._table.port_holder(name)) is not None and holder.is_fixed:
+        if (holder := self._table.port_holder(replica)) is not None and holder.is_fixed:
             why = "is pinned" if holder.is_pinned else "could not be unloaded"
-            raise NoCapacity(f"{model_of(name)} needs port {holder.port} (options.port) of {holder.model}, which {why}", PINNED_RETRY_S)
+            raise NoCapacity(f"{replica.model} needs port {holder.port} (options.port) of {holder.model}, which {why}", PINNED_RETRY_S)
         fixed = [each for each in self._table.resident.values() if each.is_fixed]
-        if siblings := [each for each in self._table.siblings(name) if each not in leaving]:
-            apart = wanted.avoiding(self._table.sibling_cards(name, leaving))
+        if siblings := [each for each in self._table.siblings(replica) if each not in leaving]:
+            apart = wanted.avoiding(self._table.sibling_cards(replica, leaving))
             are_on_gpus = all(each.cards for each in siblings) and wanted.footprint is not None and wanted.footprint.gpus > 0
             if not (are_on_gpus and self._budget.fits_beside(apart, fixed)):
-                raise no_gpu_for_replica(name)
+                raise no_gpu_for_replica(replica)
         elif not self._budget.fits_beside(wanted, fixed):
             others_bytes = 0 if self.shared_ram is None else self.shared_ram.place.total_bytes - self._budget.share.most_bytes
             pinned = f"{self._table.pinned_bytes + others_bytes} bytes of the memory budget of {self._budget.budget_bytes} bytes are pinned"
-            why = f"{model_of(name)} takes {wanted.size_bytes} bytes and {pinned}"
+            why = f"{replica.model} takes {wanted.size_bytes} bytes and {pinned}"
             if stuck := ", ".join(each.model for each in self._table.resident.values() if each.is_stuck):
                 why += f", or held by {stuck}, whose unload failed"
             if self.shared_ram is not None and (others := self.shared_ram.describe_fixed()):
@@ -196,7 +196,7 @@ class LoadStarter:
 
     def _size(self, head: Residency, effects: list[CacheEffect], now: float) -> None:
         """Give the next load the KV cache and device that the sizer chooses, and restart the models that shrink for it."""
-        resident = self._table.resident.get(head.name)
+        resident = self._table.resident.get(head.replica)
         if self._sizer is None or (resident is not None and resident.stage is Stage.READY):
             return
         if (choice := self._sizer.for_load(head, now)) is None:
@@ -210,9 +210,9 @@ class LoadStarter:
         for surplus in choice.shrunk:
             head.is_frugal = True
             need = CacheNeed(required=surplus.smaller.tokens)
-            effects += self._table.restart_idle(self._table.resident[surplus.name], cause, need, is_frugal=True, priority=priority)
+            effects += self._table.restart_idle(self._table.resident[surplus.replica], cause, need, is_frugal=True, priority=priority)
 
-    def _next_load(self, waiting: dict[str, Residency], now: float) -> tuple[Residency, Tenant | None]:
+    def _next_load(self, waiting: dict[Replica, Residency], now: float) -> tuple[Residency, Tenant | None]:
         """Return the queued model load to start next, and the tenant to charge for its load time (None without tenants)."""
         head, tenant = (
             (next(iter(waiting.values())), None) if self.fair is None else self.fair.next_load(waiting, self._table.resident, now)
@@ -242,7 +242,7 @@ class LoadStarter:
 
         A model that can never fit is rejected. If the model is still in memory, its requests use it without a new load.
         """
-        resident = self._table.resident.get(head.name)
+        resident = self._table.resident.get(head.replica)
         must_go = self._budget.is_exceeded or self._must_give_way(head, resident, now)
         if resident is not None and resident.stage is Stage.READY and (resident.is_fixed or not must_go):
             self._table.stop_waiting(head)
@@ -251,7 +251,7 @@ class LoadStarter:
             head.stage = Stage.GONE
             return True
         try:
-            self.check_fit(head.name, head.holding, head.displaced_siblings)
+            self.check_fit(head.replica, head.holding, head.displaced_siblings)
             if resident is not None and resident.is_stuck:
                 raise NoCapacity(f"{head.model} cannot be loaded again until its failed unload has ended", PINNED_RETRY_S)  # noqa: TRY301
         except (NoCapacity, ModelTooLarge) as error:
@@ -259,9 +259,9 @@ class LoadStarter:
             return True
         if resident is not None:
             return resident.stage is Stage.ASLEEP and self._wake(resident, head, effects, now)
-        if head.displaced_siblings or self._table.port_holder(head.name) is not None or self._budget.gpus_for(head.holding) is None:
+        if head.displaced_siblings or self._table.port_holder(head.replica) is not None or self._budget.gpus_for(head.holding) is None:
             return False
-        cards = self._budget.gpus_for(head.holding, None if self._sizer is None else self._sizer.card_preference(head.name)) or ()
+        cards = self._budget.gpus_for(head.holding, None if self._sizer is None else self._sizer.card_preference(head.replica)) or ()
         effects.append(self._table.start_load(head, cards, now))
         return True
 
@@ -270,7 +270,7 @@ class LoadStarter:
         share = self._budget.share
         if share.for_load is not None and resident is not None and self._evictor.is_blocked(resident, now):
             return False
-        return head.name in share.giving_way and (share.for_load is None or not share.may_evict)
+        return head.replica.key in share.giving_way and (share.for_load is None or not share.may_evict)
 
     def _wake(self, sleeper: Residency, head: Residency, effects: list[CacheEffect], now: float) -> bool:
         """Wake a sleeping model, whose weights are in host RAM, instead of loading it again. Return False if it does not fit yet.
@@ -291,9 +291,9 @@ class LoadStarter:
         return True
 
 
-def no_gpu_for_replica(name: str) -> NoCapacity:
+def no_gpu_for_replica(replica: Replica) -> NoCapacity:
     """Return the error for a further replica that has no GPUs of its own."""
-    return NoCapacity(f"no GPU is left for another replica of {model_of(name)}: each has one, or is too small, or pinned", PINNED_RETRY_S)
+    return NoCapacity(f"no GPU is left for another replica of {replica.model}: each has one, or is too small, or pinned", PINNED_RETRY_S)
 
 
 def _is_weightless(residency: Residency) -> bool:

@@ -1,8 +1,8 @@
 """Track which models are in memory, which wait for memory and which to evict. Methods do no IO; they return actions for the caller.
 
 A residency is a replica's cache entry, from load to unload. A lease is a request's reference to that entry, which prevents eviction. Each
-replica has at most one residency with memory, and at most one in the FIFO queue of loads that wait for memory. Here, a "model" and its
-`name` stand for one replica; see `roost.cluster.models.replica_names`. Invariants:
+replica has at most one residency with memory, and at most one in the FIFO queue of loads that wait for memory. Here, a "model" is one
+replica. Invariants:
 
 - No two replicas of a model share a GPU.
 - Residencies with memory never exceed the budget.
@@ -23,8 +23,8 @@ from dataclasses import dataclass
 
 from roost.cluster.errors import ModelInUse, NoCapacity, RoostError
 from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import BACKGROUND
+from roost.cluster.replica import Replica, as_replica, from_wire_name
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
@@ -85,16 +85,16 @@ class ModelCache:
         *,
         max_waiting_loads: int = MAX_WAITING_LOADS,
         victims: VictimOrder | None = None,
-        keeps: Callable[[str], bool] = lambda _: False,
+        keeps: Callable[[Replica], bool] = lambda _: False,
         pools: tuple[MemoryPool, ...] = (),
         max_sleepers: int = 0,
-        port_of: Callable[[str], int] = lambda _: 0,
+        port_of: Callable[[Replica], int] = lambda _: 0,
         aging_s: float = 10.0,
         protect_s: float = PROTECT_S,
         models: SizedModels | None = None,
-        tasks_of: TasksOf = lambda _name, _now: None,
+        tasks_of: TasksOf = lambda _replica, _now: None,
         remedy_of: RemedyOf | None = None,
-        overdue_after_s: Callable[[str], float] = lambda _: math.inf,
+        overdue_after_s: Callable[[Replica], float] = lambda _: math.inf,
     ) -> None:
         self._protect_s = protect_s
         self.budget = MemoryBudget(budget_bytes, pools, remedy_of)
@@ -144,23 +144,23 @@ class ModelCache:
         """Whether any load is waiting for memory."""
         return bool(self._table.waiting)
 
-    def get(self, name: str) -> Residency | None:
+    def get(self, replica: Replica) -> Residency | None:
         """Return the model's cache entry if the model holds memory, else None."""
-        return self._table.resident.get(name)
+        return self._table.resident.get(replica)
 
     @property
     def has_replicas(self) -> bool:
         """Whether any model has ever had a second replica."""
         return self._table.has_replicas
 
-    def replica_names(self, model: str) -> list[str]:
+    def replicas_of(self, model: str) -> list[Replica]:
         """Return the model's replicas that hold memory or wait for it, by number."""
-        return self._table.replica_names(model)
+        return self._table.replicas_of(model)
 
     def replicas(self, model: str) -> list[Residency]:
         """Return the entries of the model's replicas that hold memory, by number."""
         resident = self._table.resident
-        return [resident[name] for name in self._table.replica_names(model) if name in resident]
+        return [resident[replica] for replica in self._table.replicas_of(model) if replica in resident]
 
     def serving(self, model: str) -> list[Residency]:
         """Return the model's replicas on which a new request would wait for nothing but a slot."""
@@ -168,13 +168,13 @@ class ModelCache:
 
     def has_serving_sibling(self, residency: Residency) -> bool:
         """Return whether another replica could take this one's requests."""
-        return self.has_replicas and any(each.name != residency.name for each in self.serving(residency.model))
+        return self.has_replicas and any(each.replica != residency.replica for each in self.serving(residency.model))
 
     def find_any(self, model: str) -> CacheResult:
         """Return the best result of `find` among the model's replicas."""
         if not self._table.has_replicas:
-            return self.find(model)
-        found = [self.find(name) for name in self._table.replica_names(model)]
+            return self.find(Replica(model))
+        found = [self.find(replica) for replica in self._table.replicas_of(model)]
         return next((result for result in (_HIT, _JOIN) if result in found), _COLD_START)
 
     @property
@@ -182,7 +182,7 @@ class ModelCache:
         """Whether `take_changed` would return any model."""
         return bool(self._table.changed)
 
-    def take_changed(self) -> list[str]:
+    def take_changed(self) -> list[Replica]:
         """Return the models whose cache state has changed since the last call. Requests that start or end do not count as changes."""
         if not self._table.changed:
             return []
@@ -194,46 +194,46 @@ class ModelCache:
     def pinned_bytes(self) -> int:
         return self._table.pinned_bytes
 
-    def find(self, name: str) -> CacheResult:
+    def find(self, replica: Replica) -> CacheResult:
         """Return whether the model is loaded (a cache hit), already being loaded, or in need of a cold start. Changes nothing."""
-        resident = self._table.resident.get(name)
+        resident = self._table.resident.get(replica)
         if resident is not None and resident.takes_new_requests:
             return _HIT
-        is_loading = name in self._table.waiting or (resident is not None and resident.stage is Stage.LOADING)
+        is_loading = replica in self._table.waiting or (resident is not None and resident.stage is Stage.LOADING)
         return _JOIN if is_loading else _COLD_START
 
-    def fits(self, name: str, size_bytes: int, in_place_of: tuple[str, ...], footprint: Footprint | None = None) -> bool:
+    def fits(self, replica: Replica, size_bytes: int, in_place_of: tuple[Replica, ...], footprint: Footprint | None = None) -> bool:
         """Return whether the model would fit in memory if the models named in `in_place_of` were evicted.
 
         Assume that all evictions in progress and all queued model loads have completed.
         """
-        if self.find(name) is not _COLD_START:
+        if self.find(replica) is not _COLD_START:
             return True
         staying = [
             each
             for each in self.resident
             if (each.is_stuck or not (each.stage in (Stage.CLOSING, Stage.ASLEEP) or each.is_draining))
-            and (each.name not in in_place_of or each.is_fixed or each.stage is not Stage.READY)
+            and (each.replica not in in_place_of or each.is_fixed or each.stage is not Stage.READY)
         ]
-        if (port := self._table.port_of(name)) and any(
-            (each.port or self._table.port_of(each.name)) == port for each in (*staying, *self.waiting)
+        if (port := self._table.port_of(replica)) and any(
+            (each.port or self._table.port_of(each.replica)) == port for each in (*staying, *self.waiting)
         ):
             return False
-        return self.budget.fits_now(Holding(size_bytes, footprint).avoiding(self._table.sibling_cards(name)), staying, self.waiting)
+        return self.budget.fits_now(Holding(size_bytes, footprint).avoiding(self._table.sibling_cards(replica)), staying, self.waiting)
 
-    def fits_beside_pinned(self, name: str, wanted: Holding) -> bool:
+    def fits_beside_pinned(self, replica: Replica, wanted: Holding) -> bool:
         """Return whether the model would fit if every other model that can be evicted had gone."""
-        wanted = wanted.avoiding(self._table.sibling_cards(name))
-        return self.budget.fits_beside(wanted, [each for each in self.resident if each.is_fixed and each.name != name])
+        wanted = wanted.avoiding(self._table.sibling_cards(replica))
+        return self.budget.fits_beside(wanted, [each for each in self.resident if each.is_fixed and each.replica != replica])
 
-    def can_restart_as(self, name: str, wanted: Holding, *, is_single: bool) -> bool:
+    def can_restart_as(self, replica: Replica, wanted: Holding, *, is_single: bool) -> bool:
         """Like `fits_beside_pinned`, for a replica that may displace its unpinned siblings. With `is_single`, all must leave."""
-        siblings = self._table.siblings(name)
+        siblings = self._table.siblings(replica)
         leaving = [each for each in siblings if not each.is_fixed]
         if is_single and leaving != siblings:
             return False
-        wanted = wanted.avoiding(self._table.sibling_cards(name, leaving))
-        return self.budget.fits_beside(wanted, [each for each in self.resident if each.is_fixed and each.name != name])
+        wanted = wanted.avoiding(self._table.sibling_cards(replica, leaving))
+        return self.budget.fits_beside(wanted, [each for each in self.resident if each.is_fixed and each.replica != replica])
 
     def is_protected(self, residency: Residency, now: float) -> bool:
         """Return whether background work must leave the model in memory."""
@@ -247,10 +247,10 @@ class ModelCache:
 
     def acquire(  # noqa: PLR0913
         self,
-        name: str,
+        replica: Replica,
         size_bytes: int,
         now: float,
-        in_place_of: tuple[str, ...] = (),
+        in_place_of: tuple[Replica, ...] = (),
         footprint: Footprint | None = None,
         *,
         tenant: Tenant | None = None,
@@ -261,31 +261,31 @@ class ModelCache:
 
         A load that needs memory evicts the models named in `in_place_of` first, in that order. `priority` is 0-9, or BACKGROUND.
         """
-        result = self.find(name)
+        result = self.find(replica)
         if result is _COLD_START:
-            if self.sizer is not None and (options := self.sizer.options_of(name)) is not None:
-                size_bytes, footprint = self.sizer.least(name, options, now).holding
-            self.check_capacity(name, Holding(size_bytes, footprint), tenant)
-            self._table.queue_load(name, size_bytes, in_place_of, footprint)
-            self._table.waiting[name].queued_at = now
-        residency = self._table.waiting.get(name) or self._table.resident[name]
+            if self.sizer is not None and (options := self.sizer.options_of(replica)) is not None:
+                size_bytes, footprint = self.sizer.least(replica, options, now).holding
+            self.check_capacity(replica, Holding(size_bytes, footprint), tenant)
+            self._table.queue_load(replica, size_bytes, in_place_of, footprint)
+            self._table.waiting[replica].queued_at = now
+        residency = self._table.waiting.get(replica) or self._table.resident[replica]
         lease = Lease(residency, False, tenant, priority != BACKGROUND, priority, need)
         residency.leases.add(lease)
         if priority:
             self._table.has_priorities = True
         if lease.is_use:
-            self._order.used(name, size_bytes, now)
+            self._order.used(replica.model, size_bytes, now)
             residency.last_use = next(self._uses)
         may_reorder = result is _JOIN and self._table.has_priorities
         return Acquired(lease, result, self._starter.advance(now) if result is _COLD_START or may_reorder else ())
 
     def take_over(self, fetched: Residency, holding: Holding, now: float) -> tuple[CacheEffect, ...]:
         """Queue a newly downloaded model for loading, if any request still waits for it. `holding` is the memory that the model needs."""
-        self._table.changed[fetched.name] = None
+        self._table.changed[fetched.replica] = None
         if fetched.leases:
             fresh = self._table.queue_reload(fetched)
             fresh.size_bytes, fresh.footprint, fresh.last_use = holding.size_bytes, holding.footprint, next(self._uses)
-            self._order.used(fresh.name, fresh.size_bytes, now)
+            self._order.used(fresh.model, fresh.size_bytes, now)
             move_leases(list(fetched.leases), fetched, fresh)
             self._table.has_priorities |= any(lease.priority for lease in fresh.leases)
         return self._starter.advance(now)
@@ -329,32 +329,34 @@ class ModelCache:
     def pin(self, lease: Lease, now: float) -> tuple[CacheEffect, ...]:
         """Protect a model from eviction until it is unpinned or unloaded. `lease` is the caller's reference to the model."""
         lease.residency.is_pinned = True
-        self._table.changed[lease.residency.name] = None
+        self._table.changed[lease.residency.replica] = None
         return self._starter.advance(now)
 
-    def unpin(self, name: str, now: float) -> tuple[CacheEffect, ...] | None:
+    def unpin(self, replica: Replica, now: float) -> tuple[CacheEffect, ...] | None:
         """Make a pinned model evictable. Return None if it was not pinned."""
-        resident = self._table.resident.get(name)
+        resident = self._table.resident.get(replica)
         if resident is None or not resident.is_pinned:
             return None
         resident.is_pinned = False
-        self._table.changed[name] = None
+        self._table.changed[replica] = None
         return self._starter.advance(now)
 
-    def stop_load(self, name: str, now: float) -> tuple[CacheEffect, ...]:
+    def stop_load(self, replica: Replica, now: float) -> tuple[CacheEffect, ...]:
         """Cancel the model's load if no request or load command is waiting for it."""
-        resident = self._table.resident.get(name)
+        resident = self._table.resident.get(replica)
         if resident is None or resident.stage is not Stage.LOADING or resident.is_in_use:
             return ()
         return (self._table.close(resident, is_eviction=False), *self._starter.advance(now))
 
-    def unload(self, name: str, now: float, cause: Cause | None = None) -> Unloaded:
+    def unload(self, replica: Replica, now: float, cause: Cause | None = None) -> Unloaded:
         """Unload an idle model, even if pinned. Raises ModelInUse."""
-        holders = [residency for residency in (self._table.resident.get(name), self._table.waiting.get(name)) if residency is not None]
+        holders = [
+            residency for residency in (self._table.resident.get(replica), self._table.waiting.get(replica)) if residency is not None
+        ]
         in_use = sum(len(residency.leases) for residency in holders)
         if in_use:
-            raise ModelInUse(model_of(name), in_use)
-        resident = self._table.resident.get(name)
+            raise ModelInUse(replica.model, in_use)
+        resident = self._table.resident.get(replica)
         if resident is None:
             return Unloaded(None, ())
         if resident.stage is Stage.CLOSING:
@@ -374,21 +376,22 @@ class ModelCache:
         residency.stage = Stage.READY
         residency.max_parallel = max_parallel
         residency.ready_at = residency.idle_since = now
-        self._table.changed[residency.name] = None
+        self._table.changed[residency.replica] = None
         return self._starter.advance(now)
 
     def idle(self) -> Iterator[Residency]:
         """Yield the ready models that are neither in use nor pinned."""
         return (each for each in self.resident if each.stage is Stage.READY and not each.is_in_use and not each.is_fixed)
 
-    def idle_of(self, names: tuple[str, ...]) -> tuple[str, ...]:
-        """Filter `names` to the idle models, preserving order."""
-        idle = {each.name for each in self.idle()}
-        return tuple([name for name in names if name in idle])
+    def idle_of(self, replicas: tuple[Replica, ...]) -> tuple[Replica, ...]:
+        """Filter `replicas` to the idle models, preserving order."""
+        idle = {each.replica for each in self.idle()}
+        return tuple([replica for replica in replicas if replica in idle])
 
-    def evictable_of(self, names: tuple[str, ...]) -> tuple[str, ...]:
-        """Filter `names` to the models that are safe to evict: those that are idle and have no configured minimum replica count."""
-        return tuple([name for name in self.idle_of(names) if not self._keeps(name)])
+    def evictable_of(self, replicas: tuple[Replica, ...]) -> tuple[Replica, ...]:
+        """Filter `replicas` to the models that are safe to evict: those that are idle and have no configured minimum replica count."""
+        replicas = tuple([as_replica(from_wire_name(each)) if isinstance(each, str) else each for each in replicas])
+        return tuple([replica for replica in self.idle_of(replicas) if not self._keeps(replica)])
 
     def load_failed(self, residency: Residency, error: RoostError, now: float) -> tuple[CacheEffect, ...]:
         """Free a failed load's memory and reject everything that waits for the model with `error`."""
@@ -425,7 +428,7 @@ class ModelCache:
             return (self._table.close(residency, is_eviction=False, cause=residency.unload_cause),)
         residency.stage, residency.is_evicted, residency.asleep = Stage.ASLEEP, False, on_gpus_of(residency.holding, holding)
         self.budget.change(residency, residency.asleep)
-        self._table.changed[residency.name] = None
+        self._table.changed[residency.replica] = None
         return self._starter.advance(now)
 
     def close_failed(self, residency: Residency, now: float, *, is_usable: bool) -> tuple[CacheEffect, ...]:
@@ -437,24 +440,24 @@ class ModelCache:
         residency.is_stuck = True
         if is_usable:
             residency.stage, residency.is_evicted = Stage.READY, False
-        self._table.changed[residency.name] = None
+        self._table.changed[residency.replica] = None
         return self._starter.advance(now)
 
     def allow_eviction(self, residency: Residency, now: float) -> tuple[CacheEffect, ...]:
         """Let a ready model whose unload failed be evicted again."""
         if residency.stage is Stage.READY:
             residency.is_stuck = False
-            self._table.changed[residency.name] = None
+            self._table.changed[residency.replica] = None
         return self._starter.advance(now)
 
-    def resize(self, name: str, holding: Holding, now: float, *, is_for_next: bool = False) -> tuple[CacheEffect, ...]:
+    def resize(self, replica: Replica, holding: Holding, now: float, *, is_for_next: bool = False) -> tuple[CacheEffect, ...]:
         """Set a model's memory requirement to `holding`, and evict models if that exceeds the budget. A loaded model stays on its GPUs.
 
         With `is_for_next`, this concerns only a load that waits, and not the server in memory.
         """
-        if (waiting := self._table.waiting.get(name)) is not None and not waiting.is_retry:
+        if (waiting := self._table.waiting.get(replica)) is not None and not waiting.is_retry:
             waiting.size_bytes, waiting.footprint = holding
-        resident, footprint = None if is_for_next else self._table.resident.get(name), holding.footprint
+        resident, footprint = None if is_for_next else self._table.resident.get(replica), holding.footprint
         cards = () if resident is None or resident.footprint is None else resident.footprint.cards
         if resident is not None and len(cards) == (0 if footprint is None else footprint.gpus):
             placed = Holding(holding.size_bytes, None if footprint is None else footprint._replace(cards=cards))
@@ -462,7 +465,7 @@ class ModelCache:
                 self.budget.change(resident, placed)
             else:
                 resident.awake = placed
-        self._table.changed[name] = None
+        self._table.changed[replica] = None
         return self._starter.advance(now)
 
     def requeue(self, residency: Residency, holding: Holding, now: float, *, is_retry: bool) -> tuple[CacheEffect, ...]:
@@ -474,19 +477,19 @@ class ModelCache:
             fresh.is_restart = residency.is_restart
             fresh.is_retry, fresh.is_pinned = is_retry, fresh.is_pinned or residency.is_pinned
             move_leases(list(residency.leases), residency, fresh)
-            self._table.waiting = {fresh.name: fresh, **self._table.waiting}
+            self._table.waiting = {fresh.replica: fresh, **self._table.waiting}
         return self._starter.advance(now)
 
     def set_pools(self, pools: tuple[MemoryPool, ...], now: float) -> tuple[CacheEffect, ...] | None:
         """Update the memory capacities of host RAM and each GPU, and return the resulting actions. Return None if no capacity changed."""
         return self._starter.advance(now) if self.budget.set_pools(pools) else None
 
-    def check_capacity(self, name: str, wanted: Holding, tenant: Tenant | None = None) -> None:
+    def check_capacity(self, replica: Replica, wanted: Holding, tenant: Tenant | None = None) -> None:
         """Check that a load of the model could be queued. `wanted` is the memory that it needs. Raises ModelTooLarge, NoCapacity.
 
         For fairness, a tenant with no other queued model load may exceed the queue's length limit.
         """
-        self._starter.check_fit(name, wanted)
+        self._starter.check_fit(replica, wanted)
         if len(self._table.waiting) >= self._max_waiting_loads and (
             tenant is None or any(lease.tenant == tenant for each in self.waiting for lease in each.leases)
         ):
@@ -494,4 +497,5 @@ class ModelCache:
 
     def __repr__(self) -> str:
         resident = ", ".join(map(repr, self._table.resident.values())) or "nothing"
-        return f"<ModelCache {self.used_bytes}/{self.budget_bytes} B, {resident}; waiting: {', '.join(self._table.waiting) or 'none'}>"
+        waiting = ", ".join(map(str, self._table.waiting)) or "none"
+        return f"<ModelCache {self.used_bytes}/{self.budget_bytes} B, {resident}; waiting: {waiting}>"

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.names import BACKGROUND
+from roost.cluster.replica import ModelOrReplica
 from roost.cluster.sizes import MAX_SIZE_BYTES
 
 SILENT_AFTER_S: Final = 15.0  # workers publish at least every few seconds; one that is frozen for this long is no longer waited for
@@ -41,7 +42,7 @@ class HeldModel(NamedTuple):
     - `is_protected`: background work may not evict it.
     """
 
-    name: str
+    name: ModelOrReplica  # its `Replica.key`
     size_bytes: int
     use: Use
     idle_since: float = 0.0
@@ -56,11 +57,11 @@ class WaitingLoad(NamedTuple):
     `in_place_of` names the worker's own models that go first: those that a scheduler has chosen, or that its other limits force out.
     """
 
-    name: str
+    name: ModelOrReplica  # its `Replica.key`
     size_bytes: int
     place: float
     priority: int = 0
-    in_place_of: Sequence[str] = ()
+    in_place_of: Sequence[ModelOrReplica] = ()
 
 
 class RamClaims(NamedTuple):
@@ -94,9 +95,9 @@ class RamShare(NamedTuple):
     background_bytes: int
     most_bytes: int
     may_evict: bool = True
-    giving_way: frozenset[str] = frozenset()
+    giving_way: frozenset[ModelOrReplica] = frozenset()
     for_load: WaitingLoad | None = None
-    displaced: tuple[str, ...] = ()
+    displaced: tuple[ModelOrReplica, ...] = ()
 
     def less(self, size_bytes: int) -> RamShare:
         """Return the share that is left beside `size_bytes` of something else."""
@@ -183,7 +184,7 @@ def _rank(victim: _Victim, load: WaitingLoad | None, *, is_own: bool) -> tuple[b
     model = victim.model
     is_chosen = load is not None and is_own and model.name in load.in_place_of
     is_more_urgent = load is not None and model.priority > load.priority
-    return not is_chosen, is_more_urgent, model.use, model.is_kept, model.idle_since, victim.owner.number, model.name
+    return not is_chosen, is_more_urgent, model.use, model.is_kept, model.idle_since, victim.owner.number, str(model.name)
 
 
 def _frozen(claims: RamClaims) -> RamClaims:

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint, Holding
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import BACKGROUND
+from roost.cluster.replica import ModelOrReplica, Replica
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, RunOption
 
@@ -38,13 +38,10 @@ class Cause(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Residency:
-    """A replica's entry in the worker's model cache, from load to unload. Only `ModelCache` modifies it. Unset timestamps are 0.0.
-
-    `name` is the replica's name, which for the first is the model's.
-    """
+    """A replica's entry in the worker's model cache, from load to unload. Only `ModelCache` modifies it. Unset timestamps are 0.0."""
 
     key: int
-    name: str
+    replica: Replica
     size_bytes: int
     stage: Stage = Stage.WAITING
     leases: set[Lease] = field(default_factory=set)
@@ -81,16 +78,20 @@ class Residency:
     load_started_at: float = 0.0
     ready_at: float = 0.0
     idle_since: float = 0.0
-    in_place_of: tuple[str, ...] = ()  # models to evict first to free memory for this one
-    displaced: tuple[str, ...] = ()  # other workers' models that have given way to this load
+    in_place_of: tuple[Replica, ...] = ()  # replicas to evict first to free memory for this one
+    displaced: tuple[ModelOrReplica, ...] = ()  # other workers' models that have given way to this load
     recent_tenants: dict[Tenant, float] = field(default_factory=dict)  # when each tenant last used it, oldest first
     recent_until: float = 0.0  # until when it counts as used lately, by requests other than background work
     priority: int = 0  # the highest among those requests
     priority_until: float = 0.0
 
     @property
+    def name(self) -> Replica:
+        return self.replica
+
+    @property
     def model(self) -> str:
-        return model_of(self.name)
+        return self.replica.model
 
     @property
     def is_in_use(self) -> bool:
@@ -150,7 +151,7 @@ class Residency:
 
     def __repr__(self) -> str:
         marks = f"{' pinned' if self.is_pinned else ''}{' draining' if self.is_draining else ''}"
-        return f"<{self.name}#{self.key} {self.stage.value} {self.size_bytes} B, {len(self.leases)} leases, {self.running} running{marks}>"
+        return f"<{self.replica} {self.stage.value} {self.size_bytes} B, {len(self.leases)} leases, {self.running} running{marks}>"
 
 
 @dataclass(eq=False, slots=True)

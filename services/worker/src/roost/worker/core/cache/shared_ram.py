@@ -84,8 +84,8 @@ class SharedRam:
         described = []
         for each in self.siblings:
             if is_silent(each, self._read_at) and each.models:
-                described.append(f"{each.worker} does not respond and holds {', '.join(model.name for model in each.models)}")
-            elif pinned := [model.name for model in each.models if model.use is Use.FIXED]:
+                described.append(f"{each.worker} does not respond and holds {', '.join(str(model.name) for model in each.models)}")
+            elif pinned := [str(model.name) for model in each.models if model.use is Use.FIXED]:
                 described.append(f"{each.worker} has pinned {', '.join(pinned)}")
         return described
 
@@ -93,16 +93,16 @@ class SharedRam:
         head = self._head
         if head is None or head.stage is not Stage.WAITING:
             return None
-        resident = self._table.resident.get(head.name)
+        resident = self._table.resident.get(head.replica)
         is_loaded = resident is not None and resident.stage is Stage.READY  # it drains, and needs RAM only after that
         wanted = Holding(0) if is_loaded else needs_of(head, resident)
         place = self._head_since - head.urgency * self._aging_s
-        in_place_of = [*head.in_place_of, *self._evictor.forced_out(wanted, head, now)]
-        return WaitingLoad(head.name, wanted.host_bytes, place, head.urgency, in_place_of)
+        in_place_of = [each.key for each in (*head.in_place_of, *self._evictor.forced_out(wanted, head, now))]
+        return WaitingLoad(head.replica.key, wanted.host_bytes, place, head.urgency, in_place_of)
 
     def _held(self, residency: Residency, now: float) -> HeldModel:
         return HeldModel(
-            name=residency.name,
+            name=residency.replica.key,
             size_bytes=residency.holding.host_bytes,
             use=Use.LOADING if not residency.is_fixed and self._evictor.is_blocked(residency, now) else _use_of(residency),
             idle_since=residency.idle_since,

@@ -6,9 +6,9 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from roost.cluster.catalogue import Catalogue
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.replicas import merged
 from roost.cluster.models.tiers import StorageTier, StoredModel
+from roost.cluster.replica import Replica
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import edited
 from roost.cluster.work import ModelWork
@@ -22,7 +22,7 @@ from roost.worker.core.slots import Slots
 from roost.worker.core.tiers import Tiers
 from roost.worker.core.time_estimates import TimeEstimates
 
-WorkOf = Callable[[str, float], tuple[ModelWork | None, float]]  # a model's work, and when time alone will have changed it
+WorkOf = Callable[[Replica, float], tuple[ModelWork | None, float]]  # a model's work, and when time alone will have changed it
 
 RECHECK_S = 1.0
 # Cached because enum member lookup is slow and every report uses these.
@@ -49,18 +49,18 @@ class Statuses:
         self.overlaps = Overlaps()
         self._tasks = tasks
         self._tiers = tiers
-        self._fetching: list[str] = []  # at the last refresh
-        self._asleep: set[str] = set()
-        self.log = ChangeLog()
+        self._fetching: list[Replica] = []  # at the last refresh
+        self._asleep: set[Replica] = set()
+        self.log = ChangeLog[str]()
         self.pinned_bytes = 0  # total of the listed models
         self._catalogue = catalogue
         self._cache = cache
         self._slots = slots
         self._expected = expected
-        self._snapshot: Mapping[str, ModelStatus] = MappingProxyType({})  # by replica
-        self._by_model: Mapping[str, ModelStatus] = self._snapshot
-        self._pending: dict[str, ModelStatus] = {}  # changes for the next snapshot
-        self._in_transition: dict[str, Residency] = {}
+        self._statuses: dict[str, dict[int, ModelStatus]] = {}  # by model and number
+        self._snapshot: Mapping[str, ModelStatus] = MappingProxyType({})
+        self._changed: dict[str, None] = {}  # the models that differ from the snapshot
+        self._in_transition: dict[Replica, Residency] = {}
         self._now = 0.0
         self.recheck_at = math.inf  # when time alone may have changed a status
         self._reports_protection = False
@@ -74,70 +74,60 @@ class Statuses:
         """Return an immutable snapshot of all ready and loading models. The same object is returned until something changes."""
         touched, self._now = self._slots.take_changed(), now
         if now >= self.recheck_at:
-            touched, self.recheck_at = list(dict.fromkeys([*touched, *(each.name for each in self._cache.resident)])), math.inf
+            touched, self.recheck_at = list(dict.fromkeys([*touched, *(each.replica for each in self._cache.resident)])), math.inf
         if residency_changes := self._cache.take_changed():
             touched = list(dict.fromkeys(residency_changes + touched))
         if self._fetching or self._tiers.fetches:
-            touched, self._fetching = list(dict.fromkeys([*touched, *self._fetching, *self._tiers.fetches])), list(self._tiers.fetches)
-        absent: list[str] = []
-        for name in touched:
-            if not self._update_model(name):
-                absent.append(name)  # noqa: PERF401  # a comprehension would add a function call to every report
-        removed: list[str] = []
+            fetching = [Replica(model) for model in self._tiers.fetches]
+            touched, self._fetching = list(dict.fromkeys([*touched, *self._fetching, *fetching])), fetching
+        absent = [replica for replica in touched if not self._update_model(replica)]
         if absent or self._in_transition or self._cache.has_waiting:
-            loading = {status.name: status for status in self._loading_statuses(now)}
-            removed += [name for name in absent if name not in loading and name in self._snapshot]
-            for name in removed:
-                self._count_pinned(self._snapshot[name], None)
-                self.log.changed(model_of(name))
+            loading = {status.replica: status for status in self._loading_statuses(now)}
+            for replica in absent:
+                if replica not in loading:
+                    self._remove(replica)
             for status in loading.values():
                 self._set(status)
-        if self._pending or removed:
-            self._publish(removed)
-        return self._by_model
+        if self._changed:
+            self._publish()
+        return self._snapshot
 
-    def _publish(self, removed: list[str]) -> None:
-        pending, self._pending = self._pending, {}
-        self._snapshot = edited(self._snapshot, pending, removed)
-        if not self._cache.has_replicas:
-            self._by_model = self._snapshot
-            return
-        siblings: dict[str, list[ModelStatus]] = {model_of(name): [] for name in (*pending, *removed)}
-        for name, status in self._snapshot.items():
-            if (replicas := siblings.get(model_of(name))) is not None:
-                replicas.append(status)
-        changed = {model: merged(replicas) for model, replicas in siblings.items() if replicas}
-        self._by_model = edited(self._by_model, changed, [model for model in siblings if model not in changed])
+    def _publish(self) -> None:
+        changed, self._changed = self._changed, {}
+        updated = {model: merged(list(self._statuses[model].values())) for model in changed if model in self._statuses}
+        self._snapshot = edited(self._snapshot, updated, [model for model in changed if model not in updated])
+        for model in changed:
+            self.log.changed(model)
 
     def requests_of(self, model: str) -> int:
         """Count the running and queued requests on all of a model's replicas, without background work."""
-        names = self._cache.replica_names(model) if self._cache.has_replicas else ()
-        return sum([sum(self._slots.foreground(name)) for name in names or (model,)])
+        replicas = self._cache.replicas_of(model) if self._cache.has_replicas else ()
+        return sum([sum(self._slots.foreground(replica)) for replica in replicas or (Replica(model),)])
 
-    def _share_of(self, name: str, tasks: AgentTasks | None) -> AgentTasks | None:
+    def _share_of(self, replica: Replica, tasks: AgentTasks | None) -> AgentTasks | None:
         """Return a replica's share of its model's `tasks`."""
         if tasks is None or not self._cache.has_replicas:
             return tasks
-        count = max(1, len(self._cache.replica_names(model_of(name))))
+        count = max(1, len(self._cache.replicas_of(replica.model)))
         return replace(tasks, announced=math.ceil(tasks.announced / count), inferred=math.ceil(tasks.inferred / count))
 
-    def _update_model(self, name: str) -> bool:
+    def _update_model(self, replica: Replica) -> bool:
         """Refresh the status that the worker reports to schedulers for one model. Return whether the model accepts new requests."""
-        residency = self._cache.get(name)
+        residency = self._cache.get(replica)
         if residency is not None and residency.stage is _ASLEEP:
-            self._asleep.add(name)
-            self._tiers.set_in_memory(name, StoredModel(StorageTier.ASLEEP, residency.size_bytes, 0, residency.footprint))
-        elif name in self._asleep:
-            self._asleep.remove(name)
-            self._tiers.set_in_memory(name, None)
+            self._asleep.add(replica)
+            self._tiers.set_in_memory(replica.key, StoredModel(StorageTier.ASLEEP, residency.size_bytes, 0, residency.footprint))
+        elif replica in self._asleep:
+            self._asleep.remove(replica)
+            self._tiers.set_in_memory(replica.key, None)
         if residency is not None and residency.takes_new_requests:
-            self._in_transition.pop(name, None)
+            self._in_transition.pop(replica, None)
             self._set(self._status(residency, _READY, 0.0, residency.max_parallel, self._stuck_s(residency)))
             return True
         if residency is not None and (residency.is_draining or residency.stage is _LOADING_STAGE):
-            self._in_transition[name] = residency
+            self._in_transition[replica] = residency
         else:
-            self._in_transition.pop(name, None)
+            self._in_transition.pop(replica, None)
         return False
 
     def _loading_statuses(self, now: float) -> Iterator[ModelStatus]:
@@ -145,8 +135,8 @@ class Statuses:
         expected, waiting_s, service_s, overdue_s = self._expected, 0.0, 0.0, 0.0
         for residency in self._in_transition.values():
             if residency.is_draining:
-                service_s = max(service_s, expected.service_s(residency.name))
-                self._recheck(residency.running_since + expected.overdue_after_s(residency.name))
+                service_s = max(service_s, expected.service_s(residency.model))
+                self._recheck(residency.running_since + expected.overdue_after_s(residency.model))
                 continue
             remaining = expected.remaining_start(residency, now)
             remaining_s = max(MIN_READY_IN_S, remaining.seconds)
@@ -156,7 +146,7 @@ class Statuses:
             yield self._status(residency, _LOADING_PHASE, remaining_s, self._catalogue.get(residency.model).max_parallel, own_overdue_s)
         waiting_s += service_s
         for residency in self._cache.waiting:
-            sleeper = self._cache.get(residency.name)
+            sleeper = self._cache.get(residency.replica)
             waiting_s += max(MIN_READY_IN_S, expected.start_s(residency if sleeper is None else sleeper))
             # An overdue request is expected to run for as long again.
             blocked_s = max([0.0, *[now - each.running_since for each in residency.blocked_by]])
@@ -171,19 +161,19 @@ class Statuses:
             yield self._status(fetch.residency, _LOADING_PHASE, ready_in_s, self._catalogue.get(name).max_parallel)
 
     def _status(self, residency: Residency, phase: ModelPhase, ready_in_s: float, max_parallel: int, overdue_s: float = 0.0) -> ModelStatus:
-        name, slots = residency.name, self._slots
+        replica, slots = residency.replica, self._slots
         size_bytes, footprint = (residency.size_bytes, residency.footprint) if residency.has_memory else (0, None)
-        running, queued = slots.foreground(name)
+        running, queued = slots.foreground(replica)
         background, is_protected = 0, False
         if self._reports_protection:
-            background, is_protected = sum(slots.background.get(name, ())), self._cache.is_protected(residency, self._now)
+            background, is_protected = sum(slots.background.get(replica, ())), self._cache.is_protected(residency, self._now)
             if is_protected:  # a load command's hold on the model ends without a change of its status
                 self.recheck_at = min(self.recheck_at, max(self._now + RECHECK_S, residency.recent_until))
         tasks, changes_at = self._tasks.tasks(residency.model, self._now)
-        work, work_changes_at = self._work_of(name, self._now) if phase is _READY else (None, math.inf)
+        work, work_changes_at = self._work_of(replica, self._now) if phase is _READY else (None, math.inf)
         self.recheck_at = min(self.recheck_at, changes_at, work_changes_at)
         return ModelStatus(
-            name,
+            replica.model,
             phase,
             size_bytes,
             running,
@@ -194,10 +184,11 @@ class Statuses:
             footprint,
             background,
             is_protected,
-            self._share_of(name, tasks),
+            self._share_of(replica, tasks),
             work,
             self._is_lone(residency.model, self.requests_of(residency.model) if self._cache.has_replicas else running + queued),
             overdue_s,
+            number=replica.number,
         )
 
     def _is_lone(self, name: str, requests: int) -> bool:
@@ -216,7 +207,7 @@ class Statuses:
         holders = self._slots.holders_of(residency)
         if not holders:
             return 0.0
-        overdue_at = max([at + self._expected.overdue_after_s(name) for name, at in holders.items()])
+        overdue_at = max([at + self._expected.overdue_after_s(replica.model) for replica, at in holders.items()])
         self._recheck(overdue_at)
         return self._now - max(holders.values()) if self._now > overdue_at else 0.0
 
@@ -224,11 +215,20 @@ class Statuses:
         self.recheck_at = min(self.recheck_at, max(self._now + RECHECK_S, at))
 
     def _set(self, status: ModelStatus) -> None:
-        before = self._snapshot.get(status.name)
+        by_number = self._statuses.setdefault(status.name, {})
+        before = by_number.get(status.number)
         if before is None or before.in_flight != status.in_flight or before != status:
-            self._pending[status.name] = status
+            by_number[status.number] = status
             self._count_pinned(before, status)
-            self.log.changed(model_of(status.name))
+            self._changed[status.name] = None
+
+    def _remove(self, replica: Replica) -> None:
+        by_number = self._statuses.get(replica.model, {})
+        if replica.number in by_number:
+            self._count_pinned(by_number.pop(replica.number), None)
+            self._changed[replica.model] = None
+            if not by_number:
+                del self._statuses[replica.model]
 
     def _count_pinned(self, before: ModelStatus | None, after: ModelStatus | None) -> None:
         if before is not None and before.is_pinned:

@@ -54,7 +54,7 @@ class CostAware:
         self._demand.record_arrival(name, now)
 
     def rank(self, residency: Residency, now: float) -> Rank:
-        load_s = self._load_s(residency.name)
+        load_s = self._load_s(residency.model)
         is_young = now < residency.ready_at + DEFAULT_TUNING.residency_loads * load_s
-        cost_s = eviction_delay_s(self._demand.rate(residency.name, now), load_s)
+        cost_s = eviction_delay_s(self._demand.rate(residency.model, now), load_s)
         return (is_young, cost_s / residency.size_bytes, residency.last_use)

@@ -9,6 +9,7 @@ Until the first job with a tenant arrives, there is only one, and no accounts of
 from collections.abc import Callable
 
 from roost.cluster.names import PRIORITIES
+from roost.cluster.replica import Replica
 from roost.placement.queueing.fairness import NO_TENANT, FairShareKey, Shares, Tenant, served_meanwhile
 from roost.worker.core.fair.model_queues import ModelQueues
 from roost.worker.core.jobs import Job
@@ -98,13 +99,13 @@ class FairJobQueue:
         most, name = max(others, default=(0.0, ""))
         return name if most > wanted else None
 
-    def ahead_of(self, tenant: Tenant | None, model: str, priority: int, now: float, waited_s: float) -> int:
+    def ahead_of(self, tenant: Tenant | None, replica: Replica, priority: int, now: float, waited_s: float) -> int:
         """Count the queued jobs expected to run before a new job of this tenant and priority, which has waited `waited_s` elsewhere."""
         if tenant is None and not self._has_tenants:
-            return self._unnamed.jobs.ahead_of(model, priority, now, waited_s)
+            return self._unnamed.jobs.ahead_of(replica, priority, now, waited_s)
         tenant = tenant or NO_TENANT
         own = self._tenants.get(tenant.name)
-        return self._with_other_tenants(0 if own is None else own.jobs.ahead_of(model, priority, now, waited_s), tenant)
+        return self._with_other_tenants(0 if own is None else own.jobs.ahead_of(replica, priority, now, waited_s), tenant)
 
     def position(self, job: Job, now: float) -> int:
         """Count the queued jobs expected to run before `job`. Return 0 if it is not queued."""

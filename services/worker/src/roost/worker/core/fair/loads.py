@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from roost.cluster.memory.pools import Holding
+from roost.cluster.replica import Replica
 from roost.placement.queueing.fairness import NO_TENANT, FairShareKey, Shares, Tenant
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.residency import Lease, Residency, Stage
@@ -44,34 +45,42 @@ class FairLoads:
         if len(recent) > MAX_RECENT_TENANTS:
             del recent[next(iter(recent))]
 
-    def next_load(self, waiting: Mapping[str, Residency], resident: Mapping[str, Residency], now: float) -> tuple[Residency, Tenant]:
+    def next_load(
+        self, waiting: Mapping[Replica, Residency], resident: Mapping[Replica, Residency], now: float
+    ) -> tuple[Residency, Tenant]:
         """Choose the next queued model load by weighted fair queueing. Return the load and the tenant to charge for its duration."""
-        candidates: list[tuple[FairShareKey, Tenant, str]] = []
+        candidates: list[tuple[FairShareKey, Tenant, Replica]] = []
         seen: set[Tenant] = set()
         for place, load in enumerate(waiting.values()):
-            old = resident.get(load.name)
+            old = resident.get(load.replica)
             if place and old is not None and old.stage is not Stage.ASLEEP:
                 continue  # overtaking would undo the eviction of this model, and no tenant would be charged
             for tenant in (_tenants_of(load) or {NO_TENANT}) - seen:
                 seen.add(tenant)
-                candidates.append((self._shares.sort_key(tenant.name, 0, place, now, aging_s=math.inf), tenant, load.name))
-        _, tenant, name = min(candidates)
-        return waiting[name], tenant
+                candidates.append((self._shares.sort_key(tenant.name, 0, place, now, aging_s=math.inf), tenant, load.replica))
+        _, tenant, replica = min(candidates)
+        return waiting[replica], tenant
 
     def charge(self, load: Residency, tenant: Tenant, now: float) -> None:
         """Add the expected duration of a model load that has just started to the tenant's fair-share usage."""
         self._shares.charge(tenant, self._load_s(load), now)
 
     def evictable(
-        self, candidates: list[Residency], resident: Mapping[str, Residency], name: str, wanted: Holding, tenant: Tenant, now: float
+        self,
+        candidates: list[Residency],
+        resident: Mapping[Replica, Residency],
+        replica: Replica,
+        wanted: Holding,
+        tenant: Tenant,
+        now: float,
     ) -> list[Residency]:
         """Return the models that `tenant` may evict without taking other tenants' fair share of the worker's memory.
 
-        The result keeps the eviction order of `candidates`. `name` is the model to load, and `wanted` the memory that it needs. Another
+        The result keeps the eviction order of `candidates`. `replica` is the model to load, and `wanted` the memory that it needs. Another
         tenant's model is protected only if the new model still fits beside it.
         """
         loading = [each for each in resident.values() if each.stage is Stage.LOADING and each.is_in_use]
-        kept = [each for each in resident.values() if each.is_fixed or (each.name == name and each.stage is Stage.ASLEEP)]
+        kept = [each for each in resident.values() if each.is_fixed or (each.replica == replica and each.stage is Stage.ASLEEP)]
         by_value = [*kept, *loading, *reversed(candidates)]
         users = [self._users(each, now) for each in by_value]
         weights = {each.name: each.weight for each in sorted({tenant}.union(*users))}

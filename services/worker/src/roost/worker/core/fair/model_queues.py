@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from roost.cluster.errors import NoCapacity
 from roost.cluster.names import PRIORITIES
+from roost.cluster.replica import Replica
 from roost.placement.queueing.fairness import QueueHead, Shares, Tenant
 from roost.placement.queueing.priority_queue import RETRY_AFTER_S, PriorityQueue
 from roost.worker.core.jobs import Job
@@ -19,7 +20,7 @@ class ModelQueues:
         self._capacity = capacity
         self._aging_s = aging_s
         self._service_s = service_s
-        self._queues: dict[str, PriorityQueue[Job]] = {}  # empty ones are removed
+        self._queues: dict[Replica, PriorityQueue[Job]] = {}  # empty ones are removed
         self._shares = Shares()
         self._depths = [0] * PRIORITIES
         self._count = 0
@@ -38,10 +39,10 @@ class ModelQueues:
 
     def pop(self, now: float, can_run: Callable[[Job], bool]) -> Job | None:
         """Remove and return the next job for which `can_run` holds, or None."""
-        for model in list(self._queues) if len(self._queues) < 2 else [job.replica for job in self._firsts(now)]:
-            job = self._queues[model].pop(now, can_run)
+        for replica in list(self._queues) if len(self._queues) < 2 else [job.replica for job in self._firsts(now)]:
+            job = self._queues[replica].pop(now, can_run)
             if job is not None:
-                self._shares.charge(Tenant(model), self._service_s(model), now)
+                self._shares.charge(Tenant(str(replica)), self._service_s(replica.model), now)
                 self._count_removed(job)
                 return job
         return None
@@ -58,11 +59,11 @@ class ModelQueues:
         self._count_removed(job)
         return True
 
-    def ahead_of(self, model: str, priority: int, now: float, waited_s: float) -> int:
+    def ahead_of(self, replica: Replica, priority: int, now: float, waited_s: float) -> int:
         """Count the jobs that are expected to run before a new one."""
-        queue = self._queues.get(model)
+        queue = self._queues.get(replica)
         ahead = 0 if queue is None else queue.ahead_of(priority, now, waited_s)
-        return self._with_other_models(ahead, model, priority, now, waited_s)
+        return self._with_other_models(ahead, replica, priority, now, waited_s)
 
     def position(self, job: Job, now: float) -> int:
         """Count the jobs that are expected to run before a queued one."""
@@ -75,11 +76,11 @@ class ModelQueues:
     def __len__(self) -> int:
         return self._count
 
-    def _with_other_models(self, ahead: int, model: str, priority: int, now: float, waited_s: float) -> int:
-        """Add the other models' jobs of a higher priority, and one of each for every turn of `model`."""
+    def _with_other_models(self, ahead: int, replica: Replica, priority: int, now: float, waited_s: float) -> int:
+        """Add the other models' jobs of a higher priority, and one of each for every turn of `replica`."""
         others = 0
-        for name, queue in self._queues.items():
-            if name != model:
+        for other, queue in self._queues.items():
+            if other != replica:
                 more_urgent = sum(queue.depth_by_priority()[priority + 1 :])
                 others += min(queue.ahead_of(priority, now, waited_s), more_urgent + ahead + 1)
         return ahead + others
@@ -88,7 +89,7 @@ class ModelQueues:
         """Return each model's next job, in the order in which they go."""
         firsts = [first[1] for queue in self._queues.values() if (first := queue.first(now)) is not None]
         firsts.sort(key=lambda job: job.number)
-        heads = [QueueHead(job.replica, _priority_of(job), job.waiting_since) for job in firsts]
+        heads = [QueueHead(str(job.replica), _priority_of(job), job.waiting_since) for job in firsts]
         return [firsts[at] for at in self._shares.in_turns(heads, now, aging_s=self._aging_s)]
 
     def _count_removed(self, job: Job) -> None:

@@ -7,7 +7,7 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, NoCapacity, WorkerDraining
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.model_spec import ModelSpec
-from roost.cluster.models.replica_names import number_of, numbered, replica_name, split_replica
+from roost.cluster.replica import ModelOrReplica, Replica, as_replica, model_of
 from roost.cluster.worker_state import CacheResult
 from roost.placement.forecast.idle_gaps import COLD_START_LOADS
 from roost.worker.core.cache.load_starter import no_gpu_for_replica
@@ -46,26 +46,31 @@ class LoadCommands:
         self._tiers = fetches.tiers
 
     def preload(
-        self, name: str, now: float, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, restart: Cause | None = None
+        self,
+        name: ModelOrReplica,
+        now: float,
+        *,
+        is_pinned: bool = False,
+        leaving: Victims = NO_PREFERRED_VICTIMS,
+        restart: Cause | None = None,
     ) -> Preload:
         """Start loading a model ahead of any request. For a LoRA adapter, download it and load its base model.
 
         The result arrives later through `WorkerCore.effects`, as `Ready` or `Reject`, unless the caller cancels with `WorkerCore.release`.
 
-        - `name`: with a number, the replica to load; otherwise any.
+        - `name`: the replica to load, or a model for any of its replicas.
         - `leaving`: which models to evict first, and whether others may be evicted too.
         - `restart`: why to reload the model if it is already loaded.
 
         Raises UnknownModel, WorkerDraining, ModelTooLarge or NoCapacity.
         """
-        name, number = split_replica(name)
-        spec, adapter = self._catalogue.get(name), ""
+        spec, adapter = self._catalogue.get(model_of(name)), ""
         if spec.base:
             spec, adapter = self._catalogue.get(spec.base), spec.name
         if self._dispatcher.is_draining:
             raise WorkerDraining(self._node_id)
-        replica = replica_name(spec.name, number) if number else replica_for(self._cache, spec)
-        if replica not in self._cache.replica_names(spec.name) and not can_start(self._cache, spec, replica):
+        replica = replica_for(self._cache, spec) if isinstance(name, str) else Replica(spec.name, name.number)
+        if replica not in self._cache.replicas_of(spec.name) and not can_start(self._cache, spec, replica):
             raise no_gpu_for_replica(replica)
         in_place_of = leaving.in_place_of + self._cache.idle_of(leaving.spare_copies)  # a busy model would block all loads until it is idle
         if leaving.evicts_no_other and not self._cache.fits(replica, spec.memory_bytes, in_place_of, spec.footprint):
@@ -90,12 +95,12 @@ class LoadCommands:
         self._dispatcher.advance(now)
         return preload
 
-    def unload(self, name: str, now: float, cause: Cause | None = None) -> Residency | None:
+    def unload(self, name: ModelOrReplica, now: float, cause: Cause | None = None) -> Residency | None:
         """Like `unload_replicas`, but return only the first cache entry, or None if the model was not in memory."""
         return next(iter(self.unload_replicas(name, now, cause)), None)
 
-    def unload_replicas(self, name: str, now: float, cause: Cause | None = None) -> list[Residency]:
-        """Start unloading an idle model, even if pinned: all its replicas, or the one whose number is in `name`. Return their entries.
+    def unload_replicas(self, name: ModelOrReplica, now: float, cause: Cause | None = None) -> list[Residency]:
+        """Start unloading an idle model, even if pinned: all its replicas, or the one that is named. Return their entries.
 
         If one is loading only because of load commands, cancel the load and reject them. Raises UnknownModel, ModelInUse.
         """
@@ -107,7 +112,7 @@ class LoadCommands:
         if users := sum(holder.adapter == name for holder in holders):
             raise ModelInUse(name, users)
         self._cancel_preloads(replicas, now)
-        if users := sum(holder.lease.residency.name in replicas for holder in holders):
+        if users := sum(holder.lease.residency.replica in replicas for holder in holders):
             raise ModelInUse(name, users)
         self._fetches.stop_fetch(name)
         closing = []
@@ -118,21 +123,27 @@ class LoadCommands:
         self._dispatcher.advance(now)
         return [each for each in closing if each is not None]
 
-    def replicas_named(self, name: str) -> tuple[str, list[str]]:
+    def replicas_named(self, name: ModelOrReplica) -> tuple[str, list[Replica]]:
         """Return the model that a command names, and the replicas that it applies to. Raises UnknownModel."""
-        name, number = split_replica(name)
-        model = self._catalogue.get(name).name
-        return model, [replica_name(model, number)] if number else self._cache.replica_names(model) or [model]
+        name = self.resolve(name)
+        if isinstance(name, str):
+            return name, self._cache.replicas_of(name) or [Replica(name)]
+        return name.model, [name]
+
+    def resolve(self, name: ModelOrReplica) -> ModelOrReplica:
+        """Return what a command names, with the model's own name in place of an alias. Raises UnknownModel."""
+        model = self._catalogue.get(model_of(name)).name
+        return model if isinstance(name, str) else Replica(model, name.number)
 
     def unload_idle(self, now: float) -> None:
         """Unload unpinned models that have been idle for long enough, and expired models that nobody needs."""
         self._unload_expired(now)
         for residency in [*self._cache.idle(), *(each for each in self._cache.resident if each.stage is Stage.ASLEEP)]:
             spec = self._catalogue.get(residency.model)
-            if now >= self._idle_ends_at(spec, residency.idle_since) and self._cache.find(residency.name) is not CacheResult.JOIN:
+            if now >= self._idle_ends_at(spec, residency.idle_since) and self._cache.find(residency.replica) is not CacheResult.JOIN:
                 setting = "idle_unload_s" if spec.idle_unload_s else "--idle-unload"
                 cause = Cause("idle", f"for {spec.idle_unload_s or self.default_idle_s:g} s ({setting})")
-                self.unload(numbered(spec.name, number_of(residency.name)), now, cause)
+                self.unload(residency.replica, now, cause)
 
     def unloads_at(self, name: str, now: float) -> float:
         """Return when a model in memory is unloaded if no further request comes, or inf. A busy model counts as idle from now."""
@@ -179,12 +190,12 @@ class LoadCommands:
                 del self.expiry.expired[name]
                 self.unload(name, now, Cause("keep_alive", caller))
 
-    def cancel_load(self, name: str, now: float) -> None:
+    def cancel_load(self, name: ModelOrReplica, now: float) -> None:
         """Cancel a model's load after its load command was withdrawn, unless a request or another load command is waiting for it."""
-        name, number = split_replica(name)
-        model = self._catalogue.resolve_alias(name)
+        model, number = as_replica(name)
+        model = self._catalogue.resolve_alias(model)
         self._fetches.stop_fetch(model)
-        self._dispatcher.apply_cache_effects(self._cache.stop_load(replica_name(model, number), now))
+        self._dispatcher.apply_cache_effects(self._cache.stop_load(Replica(model, number), now))
         self._dispatcher.advance(now)
 
     def unpin(self, name: str, now: float) -> bool:
@@ -194,13 +205,13 @@ class LoadCommands:
         pinning = [each for each in self._dispatcher.preloads if each.model == name and each.is_pinned]
         for pending in pinning:
             pending.is_pinned = False
-        pinned = [each.name for each in self._cache.replicas(name) if each.is_pinned]
+        pinned = [each.replica for each in self._cache.replicas(name) if each.is_pinned]
         for replica in pinned:
             self._dispatcher.apply_cache_effects(self._cache.unpin(replica, now) or ())
         self._dispatcher.advance(now)
         return bool(pinned or pinning)
 
-    def _cancel_preloads(self, replicas: list[str], now: float) -> None:
+    def _cancel_preloads(self, replicas: list[Replica], now: float) -> None:
         if any(isinstance(holder, Job) and holder.replica in replicas for holder in self._dispatcher.holders.values()):
             return
         for preload in [each for each in self._dispatcher.preloads if each.replica in replicas]:

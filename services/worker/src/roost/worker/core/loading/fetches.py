@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Holding
+from roost.cluster.replica import Replica
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.model_cache import Acquired, ModelCache
 from roost.worker.core.cache.residency import Residency, StopFetch
@@ -40,9 +41,9 @@ class ModelFetches:
 
     def fetched(self, residency: Residency, size_bytes: int, now: float) -> None:
         """Record that a model's download of `size_bytes` has finished. Load the model if a request or load command waits for it."""
-        self.set_files({residency.name: ModelFiles(is_on_disk=True, size_bytes=size_bytes)})
+        self.set_files({residency.model: ModelFiles(is_on_disk=True, size_bytes=size_bytes)})
         if self.tiers.end(residency):
-            spec = self._catalogue.get(residency.name)
+            spec = self._catalogue.get(residency.model)
             if spec.base:
                 self._acquire_base_models(residency, now)
             else:
@@ -57,24 +58,29 @@ class ModelFetches:
     def must_fetch(self, name: str) -> bool:
         """Return whether a new request for the model must first wait for a download."""
         tiers = self.tiers
-        return (name in tiers.missing and not self._cache.replica_names(name)) or name in tiers.fetches
+        return (name in tiers.missing and not self._cache.replicas_of(name)) or name in tiers.fetches
 
     def would_add_fetch(self, name: str) -> bool:
         """Return whether a request for the model would start a download beside another. Background work may not, as few run at once."""
         return bool(self.tiers.fetches) and name not in self.tiers.fetches and self.must_fetch(name)
 
     def acquire(
-        self, spec: ModelSpec, now: float, in_place_of: tuple[str, ...], tenant: Tenant | None = None, priority: int = 0, replica: str = ""
+        self,
+        spec: ModelSpec,
+        now: float,
+        in_place_of: tuple[Replica, ...],
+        replica: Replica,
+        tenant: Tenant | None = None,
+        priority: int = 0,
     ) -> Acquired:
         """Take a lease on the model's download if it needs one, else on its cache entry. Raises ModelTooLarge, NoCapacity."""
         if self.must_fetch(spec.name):
             return self.join_fetch(spec, now)
-        name = replica or spec.name
-        return self._cache.acquire(name, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant, priority=priority)
+        return self._cache.acquire(replica, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant, priority=priority)
 
     def join_fetch(self, spec: ModelSpec, now: float) -> Acquired:
         """Take a lease on the model's download, starting it if needed. Raises ModelTooLarge, NoCapacity."""
-        self._cache.check_capacity(spec.name, Holding(spec.memory_bytes, spec.footprint))
+        self._cache.check_capacity(Replica(spec.name), Holding(spec.memory_bytes, spec.footprint))
         return self.tiers.join(spec.name, now)
 
     def stop_fetch(self, name: str) -> None:
@@ -89,7 +95,7 @@ class ModelFetches:
             try:
                 spec = self._catalogue.get(holder.model)
                 replica = replica_for(self._cache, spec)
-                acquired = self.acquire(spec, now, (), holder.lease.tenant, holder.lease.priority, replica)
+                acquired = self.acquire(spec, now, (), replica, holder.lease.tenant, holder.lease.priority)
             except RoostError as error:
                 self._dispatcher.reject(holder, error)
             else:
@@ -97,7 +103,7 @@ class ModelFetches:
                 acquired.lease.need = holder.lease.need
                 acquired.lease.tenant, holder.lease = holder.lease.tenant, acquired.lease
                 self._dispatcher.holders[acquired.lease] = holder
-                if isinstance(holder, Job) and holder.replica != acquired.lease.residency.name:
+                if isinstance(holder, Job) and holder.replica != acquired.lease.residency.replica:
                     self._dispatcher.queue_at(holder, acquired.lease.residency, now)
                 self._dispatcher.apply_cache_effects(acquired.effects)
         fetched.leases.clear()

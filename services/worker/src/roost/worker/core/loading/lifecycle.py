@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.memory.pools import Holding, MemoryPool
-from roost.cluster.models.replica_names import further_replicas
+from roost.cluster.replica import ModelOrReplica, Replica, further_replicas
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
@@ -26,7 +26,7 @@ class ModelLifecycle:
         resizer: ModelResizer,
         times: MeasuredTimes,
         failures: ModelFailures,
-        cache_lost: Callable[[str], None],
+        cache_lost: Callable[[Replica], None],
     ) -> None:
         self._cache_lost = cache_lost
         self._resizer = resizer
@@ -74,7 +74,7 @@ class ModelLifecycle:
         self._dispatcher.apply_cache_effects(self._cache.load_failed(residency, error, now))
         self._dispatcher.advance(now)
 
-    def _failure_key(self, residency: Residency) -> str:
+    def _failure_key(self, residency: Residency) -> ModelOrReplica:
         """Return the name under which a replica's failure counts. A model that still has a working replica is not failing."""
         return further_replicas(residency.model) if self._cache.has_serving_sibling(residency) else residency.model
 
@@ -93,14 +93,14 @@ class ModelLifecycle:
     def closed(self, residency: Residency, now: float) -> None:
         """Record that a model has finished unloading, and start the loads that were waiting for its memory."""
         self._count_eviction(residency, now)
-        self._cache_lost(residency.name)
+        self._cache_lost(residency.replica)
         self._dispatcher.apply_cache_effects(self._cache.closed(residency, now))
         self._dispatcher.advance(now)
 
     def slept(self, residency: Residency, holding: Holding, now: float) -> None:
         """Record that a model has entered sleep mode, with its weights in host RAM. `holding` is the memory that it still uses."""
         self._count_eviction(residency, now)
-        self._cache_lost(residency.name)
+        self._cache_lost(residency.replica)
         self._dispatcher.apply_cache_effects(self._cache.slept(residency, holding, now))
         self._dispatcher.advance(now)
 
@@ -125,9 +125,9 @@ class ModelLifecycle:
         self._dispatcher.mark_outdated(residency, cause)
         self._dispatcher.advance(now)
 
-    def resize(self, name: str, holding: Holding, now: float, *, is_for_next: bool = False) -> None:
+    def resize(self, replica: Replica, holding: Holding, now: float, *, is_for_next: bool = False) -> None:
         """Change how much memory is reserved for a model, and evict models if the worker's memory limit is then exceeded."""
-        self._dispatcher.apply_cache_effects(self._cache.resize(name, holding, now, is_for_next=is_for_next))
+        self._dispatcher.apply_cache_effects(self._cache.resize(replica, holding, now, is_for_next=is_for_next))
         self._dispatcher.advance(now)
 
     def requeue(self, residency: Residency, holding: Holding, now: float, *, is_retry: bool) -> None:

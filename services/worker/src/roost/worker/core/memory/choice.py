@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from roost.cluster.memory.pools import FreeMemory, Holding
+from roost.cluster.replica import Replica
 from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions, RunOption
 
 GPU_TOKENS: Final = 4096  # a cache up to this size may push weights off the GPUs, as in llama.cpp's fitting
@@ -27,7 +28,7 @@ class Claim(NamedTuple):
 class SurplusCache(NamedTuple):
     """An idle model that holds `holding`, and whose recent requests need only the option `smaller`."""
 
-    name: str
+    replica: Replica
     holding: Holding
     smaller: RunOption
 

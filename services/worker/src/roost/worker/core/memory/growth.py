@@ -16,7 +16,7 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import RoostError
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.cluster.models.auto_size import AutoSize
-from roost.cluster.models.replica_names import replica_name
+from roost.cluster.replica import Replica
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.jobs import Job
@@ -40,7 +40,7 @@ def paged_need(size: AutoSize, prompt_tokens: int, max_tokens: int) -> CacheNeed
 
 class _Replacement(NamedTuple):
     old: Residency
-    new_name: str
+    new_replica: Replica
 
 
 class CacheGrowth:
@@ -59,18 +59,18 @@ class CacheGrowth:
 
     # --- for a request ---
 
-    def replica_for(self, name: str, need: CacheNeed, now: float, *, may_start: bool) -> str:
-        """Return the replica for an arriving request that was meant for `name`: one that holds it, if need be a new one."""
-        residency = self._cache.get(name)
+    def replica_for(self, replica: Replica, need: CacheNeed, now: float, *, may_start: bool) -> Replica:
+        """Return the replica for an arriving request that was meant for `replica`: one that holds it, if need be a new one."""
+        residency = self._cache.get(replica)
         if residency is None or (residency.can_hold(need.required) and not residency.is_replaced):
-            return name
+            return replica
         for other in self._cache.replicas(residency.model):
             is_usable = other.is_serving or other.stage is Stage.LOADING
             if is_usable and other.can_hold(need.required):
-                return other.name
+                return other.replica
         if not may_start or residency.can_hold(need.required):
-            return name
-        return self._start_beside(residency, _needs(residency, need.required), now) or name
+            return replica
+        return self._start_beside(residency, _needs(residency, need.required), now) or replica
 
     def prepare(self, job: Job, now: float) -> bool:
         """Restart the server of a job that is about to run, if it is too small. Return whether the job is back in the queue."""
@@ -90,19 +90,19 @@ class CacheGrowth:
         return any(self._resizer.grow(job, need, now) for need in _needs(job.lease.residency, tokens))
 
     def _has_lost_much(self, residency: Residency) -> bool:
-        demand = self._sizer.demand.get(residency.name)
+        demand = self._sizer.demand.get(residency.replica)
         if demand is None or residency.model in self._replacements:
             return False
-        return demand.outgrown_tokens > 0 or demand.waited_s >= LOST_RESTARTS * self._restart_s(residency.name)
+        return demand.outgrown_tokens > 0 or demand.waited_s >= LOST_RESTARTS * self._restart_s(residency.model)
 
     # --- what shows the demand ---
 
-    def record_load(self, name: str, cache_fill: float, waiting: int, seconds: float, now: float) -> None:
+    def record_load(self, replica: Replica, cache_fill: float, waiting: int, seconds: float, now: float) -> None:
         """Record how full a server's cache is, and that this many requests have been in its own queue for `seconds`."""
-        residency = self._cache.get(name)
+        residency = self._cache.get(replica)
         if residency is None or residency.option is None or not residency.has_paged_cache:
             return
-        demand = self._sizer.demand[name]
+        demand = self._sizer.demand[replica]
         tokens = round(cache_fill * residency.option.tokens * residency.running / max(1, residency.running - waiting))
         demand.record(tokens, now)
         if waiting and cache_fill >= FULL_SHARE:
@@ -110,7 +110,7 @@ class CacheGrowth:
 
     def record_peers(self, model: str, cache_tokens: int) -> None:
         """Record the largest cache that a model has on other workers, before it loads here."""
-        self._sizer.demand[model].peer_tokens = cache_tokens
+        self._sizer.demand[Replica(model)].peer_tokens = cache_tokens
 
     def record_turn(self, job: Job, depth_tokens: int, now: float) -> None:
         """Record that a conversation has returned, which takes a cache of `depth_tokens` to keep."""
@@ -124,35 +124,35 @@ class CacheGrowth:
 
     # --- the larger replica first ---
 
-    def _start_beside(self, old: Residency, needs: list[CacheNeed], now: float) -> str:
-        """Start a replica for the first of `needs` that free memory holds. Return its name, or ""."""
-        spec, options = self._catalogue.get(old.model), self._sizer.options_of(old.name)
+    def _start_beside(self, old: Residency, needs: list[CacheNeed], now: float) -> Replica | None:
+        """Start a replica for the first of `needs` that free memory holds. Return it, or None."""
+        spec, options = self._catalogue.get(old.model), self._sizer.options_of(old.replica)
         is_single = old.is_fixed or spec.copies.at_most > 0 or not spec.can_replicate
         is_changing = old.stage is not Stage.READY or self._cache.has_waiting or old.model in self._replacements
         if options is None or is_single or is_changing or self._dispatcher.is_draining:
-            return ""
-        taken = self._cache.replica_names(old.model)
-        name = next(each for number in count(1) if (each := replica_name(old.model, number)) not in taken)
+            return None
+        taken = self._cache.replicas_of(old.model)
+        replica = next(each for number in count(1) if (each := Replica(old.model, number)) not in taken)
         for need in needs:
-            choice = self._sizer.for_start(name, options, need, now)
+            choice = self._sizer.for_start(replica, options, need, now)
             tokens = choice.option.tokens
             if choice.evicts or choice.shrunk or tokens < min(need.required, options.sizes.most) or tokens <= _tokens_of(old):
                 continue
             try:
-                self._dispatcher.load_unasked(name, choice.option.holding, need, _cause(old), now)
+                self._dispatcher.load_unasked(replica, choice.option.holding, need, _cause(old), now)
             except RoostError:
-                return ""
-            self._replacements[old.model] = _Replacement(old, name)
-            return name
-        return ""
+                return None
+            self._replacements[old.model] = _Replacement(old, replica)
+            return replica
+        return None
 
     def review(self, now: float) -> None:
         """Retire the replicas whose larger successors are ready."""
-        for model, (old, new_name) in list(self._replacements.items()):
-            new = self._cache.get(new_name)
+        for model, (old, new_replica) in list(self._replacements.items()):
+            new = self._cache.get(new_replica)
             if new is not None and new.is_serving and old.stage is Stage.READY and not old.is_fixed:
                 self._dispatcher.retire(old, _cause(old), now)
-            if new_name not in self._cache.replica_names(model) or (new is not None and new.stage is not Stage.LOADING):
+            if new_replica not in self._cache.replicas_of(model) or (new is not None and new.stage is not Stage.LOADING):
                 del self._replacements[model]
 
 

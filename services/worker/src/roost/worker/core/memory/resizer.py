@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from roost.cluster.names import BACKGROUND
+from roost.cluster.replica import Replica
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
@@ -45,7 +46,7 @@ class ModelResizer:
         self._waits = waits
         self._restart_s = restart_s
         self._gain_since: dict[Residency, float] = {}
-        self._last_move: dict[str, tuple[RunOption, RunOption]] = {}
+        self._last_move: dict[Replica, tuple[RunOption, RunOption]] = {}
 
     # --- for a request ---
 
@@ -118,7 +119,7 @@ class ModelResizer:
         if job.is_background:
             return False
         self._sizer.demand[job.replica].record(tokens, now)
-        if job.lease.residency.running > 1 or self._restart_s(job.replica) > max_restart_s:
+        if job.lease.residency.running > 1 or self._restart_s(job.model) > max_restart_s:
             return False
         need = CacheNeed(likely=tokens)
         return self.can_grow_freely(job, need, now) and self.grow(job, need, now)
@@ -138,9 +139,9 @@ class ModelResizer:
         choice = self._sizer.for_restart(job.replica, options, CacheNeed(likely=wanted), now)
         return choice.option.tokens < wanted or bool(choice.shrunk)
 
-    def _fits_free_memory(self, name: str, need: CacheNeed, now: float) -> bool:
-        options = self._sizer.options_of(name)
-        return options is not None and not self._sizer.for_restart(name, options, need, now).shrunk
+    def _fits_free_memory(self, replica: Replica, need: CacheNeed, now: float) -> bool:
+        options = self._sizer.options_of(replica)
+        return options is not None and not self._sizer.for_restart(replica, options, need, now).shrunk
 
     def wait_for_cache(
         self, job: Job, own_tokens: int, all_tokens: int, now: float, max_restart_s: float = 0.0, *, delays_restart: bool = False
@@ -155,7 +156,7 @@ class ModelResizer:
         if not job.is_background:
             self._sizer.demand[job.replica].record(all_tokens, now)
             need = CacheNeed(own_tokens, all_tokens)
-            is_quick = self._restart_s(job.replica) < max_restart_s and self._fits_free_memory(job.replica, need, now)
+            is_quick = self._restart_s(job.model) < max_restart_s and self._fits_free_memory(job.replica, need, now)
             is_due = is_quick or self._has_waited_long(job.replica)
             is_first_in_line = not self._waits.has_senior_running(job)
             if is_due and (is_first_in_line or not delays_restart) and self.grow(job, need, now):
@@ -164,8 +165,8 @@ class ModelResizer:
             job.crowded_need = need
         self._dispatcher.requeue(job, now, lacks_cache=residency.stage is Stage.READY)
 
-    def _has_waited_long(self, name: str, more_s: float = 0.0) -> bool:
-        return self._sizer.demand[name].waited_s + more_s >= CROWDED_RESTARTS * self._restart_s(name)
+    def _has_waited_long(self, replica: Replica, more_s: float = 0.0) -> bool:
+        return self._sizer.demand[replica].waited_s + more_s >= CROWDED_RESTARTS * self._restart_s(replica.model)
 
     def must_pause(self, job: Job) -> bool:
         """Return whether a running job should pause if it can: for a larger cache, or for a senior job that lacks its space."""
@@ -247,13 +248,13 @@ class ModelResizer:
             return _Growth.NOW
         return _Growth.LATER if need.required > tokens else _Growth.NEVER
 
-    def _is_worth_a_gpu(self, name: str, options: ModelOptions, now: float) -> bool:
-        choice = self._sizer.for_restart(name, options, NO_NEED, now)
+    def _is_worth_a_gpu(self, replica: Replica, options: ModelOptions, now: float) -> bool:
+        choice = self._sizer.for_restart(replica, options, NO_NEED, now)
         return not choice.option.is_on_cpu and (choice.evicts or bool(choice.shrunk))  # a free GPU can wait until it is idle
 
     # --- while idle ---
 
-    def review(self, now: float, pressure: Mapping[str, GpuPressure]) -> None:
+    def review(self, now: float, pressure: Mapping[Replica, GpuPressure]) -> None:
         """Look at the idle models, about once a second, and change at most one. `pressure` has those whose GPU another program wants.
 
         1. A model under pressure gives up its spare cache. If it has none, or the GPU is full, it is unloaded.
@@ -267,7 +268,7 @@ class ModelResizer:
         if any(each.stage is Stage.CLOSING and not each.is_stuck for each in resident):  # that may be enough
             return
         for each in sorted(resident, key=lambda each: each.last_use):
-            if each.name in pressure and self._relieve(each, pressure[each.name], now):
+            if each.replica in pressure and self._relieve(each, pressure[each.replica], now):
                 return
         if self._dispatcher.is_draining or self._cache.has_waiting:
             return
@@ -275,7 +276,7 @@ class ModelResizer:
         self._gain_since = {each: self._gain_since.get(each, now) for each in ready if self._may_gain(each, now)}
         for each, since in self._gain_since.items():
             quiet_s = now - max(since, each.idle_since)
-            if not each.is_in_use and quiet_s >= QUIET_RESTARTS * self._restart_s(each.name):
+            if not each.is_in_use and quiet_s >= QUIET_RESTARTS * self._restart_s(each.model):
                 self._gain_since[each] = now
                 if self._improve(each, now):
                     return
@@ -297,7 +298,7 @@ class ModelResizer:
                 self._dispatcher.advance(now)
 
     def _relieve(self, residency: Residency, pressure: GpuPressure, now: float) -> bool:
-        self._dispatcher.drop_parked(residency.name, now)
+        self._dispatcher.drop_parked(residency.replica, now)
         smaller = self._sizer.without_surplus(residency, now)
         running = residency.option
         may_stay = pressure is GpuPressure.TIGHT or residency.is_pinned
@@ -306,9 +307,9 @@ class ModelResizer:
             self._dispatcher.restart_idle(residency, now, cause, CacheNeed(required=smaller.tokens), is_frugal=True)
             return True
         is_idle = residency.stage in (Stage.READY, Stage.ASLEEP) and not residency.is_in_use and not residency.is_fixed
-        if not is_idle or any(holder.replica == residency.name for holder in self._dispatcher.holders.values()):
+        if not is_idle or any(holder.replica == residency.replica for holder in self._dispatcher.holders.values()):
             return False
-        unloaded = self._cache.unload(residency.name, now, Cause("low_memory", "another program has filled its GPU"))
+        unloaded = self._cache.unload(residency.replica, now, Cause("low_memory", "another program has filled its GPU"))
         self._dispatcher.apply_cache_effects(unloaded.effects)
         self._dispatcher.advance(now)
         return True
@@ -316,45 +317,45 @@ class ModelResizer:
     def _may_gain(self, residency: Residency, now: float) -> bool:
         """Return whether a restart looks useful, at the cost of one option. `_improve` has the last word."""
         running = residency.option
-        is_crowded = self._is_crowded(residency.name) or self._tokens_for_two_agents(residency, now) > _tokens_of(residency)
+        is_crowded = self._is_crowded(residency.replica) or self._tokens_for_two_agents(residency, now) > _tokens_of(residency)
         if running is None or running.is_paged or not (running.offloaded_bytes or running.is_on_cpu or is_crowded):
             return False
-        options = self._sizer.options_of(residency.name)
+        options = self._sizer.options_of(residency.replica)
         if options is None:
             return False
         if running.is_on_cpu:
-            return is_crowded or not self._sizer.least(residency.name, options, now).is_on_cpu
-        needed = min(running.tokens, self._sizer.recent_tokens(residency.name, now))
+            return is_crowded or not self._sizer.least(residency.replica, options, now).is_on_cpu
+        needed = min(running.tokens, self._sizer.recent_tokens(residency.replica, now))
         return is_crowded or _is_faster(options.sizes.covering(needed), running)
 
-    def _is_crowded(self, name: str) -> bool:
-        demand = self._sizer.demand.get(name)
-        return demand is not None and demand.waited_s >= max(MIN_WAITED_S, self._restart_s(name))
+    def _is_crowded(self, replica: Replica) -> bool:
+        demand = self._sizer.demand.get(replica)
+        return demand is not None and demand.waited_s >= max(MIN_WAITED_S, self._restart_s(replica.model))
 
     def _tokens_for_two_agents(self, residency: Residency, now: float) -> int:
         """Return 0 unless rule 4 of `review` applies. In RAM a cache has a cost even while it is unused."""
         if residency.option is None or not residency.option.gpus or residency.is_for_agents or residency.is_frugal:
             return 0
-        need = self._sizer.agent_need(residency.name, now)
+        need = self._sizer.agent_need(residency.replica, now)
         return need.likely + need.spare
 
     def _improve(self, residency: Residency, now: float) -> bool:
-        name = residency.name
+        replica = residency.replica
         running = residency.option
-        options = self._sizer.options_of(name)
+        options = self._sizer.options_of(replica)
         if running is None or options is None:
             return False
-        recent = self._sizer.recent_tokens(name, now)
-        is_crowded = self._is_crowded(name)
-        demand = self._sizer.demand[name]
+        recent = self._sizer.recent_tokens(replica, now)
+        is_crowded = self._is_crowded(replica)
+        demand = self._sizer.demand[replica]
         wanted = demand.awaited_tokens if is_crowded and demand.awaited_tokens > running.tokens else recent
         if is_crowded:
             demand.forget_waits()
         need = CacheNeed(min(recent, running.tokens), wanted, 2 * running.tokens if is_crowded else 0)
-        need = need.merged(CacheNeed(ample=self._sizer.agent_need(name, now).likely))
-        choice = self._sizer.for_restart(name, options, need, now)
+        need = need.merged(CacheNeed(ample=self._sizer.agent_need(replica, now).likely))
+        choice = self._sizer.for_restart(replica, options, need, now)
         better = choice.option
-        if choice.evicts or choice.shrunk or self._last_move.get(name) == (running, better):  # that restart has changed nothing
+        if choice.evicts or choice.shrunk or self._last_move.get(replica) == (running, better):  # that restart has changed nothing
             return False
         if _is_faster(better, running):
             cause = Cause("restarted", "to use GPU memory that has become free")
@@ -364,22 +365,22 @@ class ModelResizer:
             cause = Cause("restarted", f"its KV cache of {running.tokens} tokens had space for only one agent")
         else:
             return False
-        self._last_move[name] = (running, better)
+        self._last_move[replica] = (running, better)
         self._dispatcher.restart_idle(residency, now, cause, need)
         return True
 
     def loaded(self, residency: Residency) -> None:
         """Record that a model has started anew."""
-        demand = self._sizer.demand.get(residency.name)
+        demand = self._sizer.demand.get(residency.replica)
         if demand is not None:
             demand.forget_waits()
             demand.outgrown_tokens = demand.peer_tokens = 0
         if residency.has_paged_cache and (residency.is_restart or residency.load_cause is not None):
-            for name in (residency.name, residency.model):
-                self._sizer.demand[name].sized_tokens = _tokens_of(residency)
-        move = self._last_move.get(residency.name)
+            for replica in (residency.replica, Replica(residency.model)):
+                self._sizer.demand[replica].sized_tokens = _tokens_of(residency)
+        move = self._last_move.get(residency.replica)
         if move is not None and move[0] != residency.option:
-            del self._last_move[residency.name]
+            del self._last_move[residency.replica]
 
 
 def _tokens_of(residency: Residency) -> int:

@@ -10,8 +10,8 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.memory.card_choice import MAX_ABSENT, CardPreference, card_preference
 from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.models.builtin_models import unlisted_names
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import BACKGROUND
+from roost.cluster.replica import ModelOrReplica, Replica
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.cache.sleep import needs_of
 from roost.worker.core.cache.table import ResidencyTable
@@ -26,7 +26,7 @@ class SizedModels:
     """The catalogue, each model's options (None if it has only the one that its entry describes), and its restart time in seconds."""
 
     catalogue: Catalogue
-    options_of: Callable[[str], ModelOptions | None]
+    options_of: Callable[[Replica], ModelOptions | None]
     restart_s: Callable[[str], float]
 
 
@@ -35,7 +35,7 @@ class ModelSizer:
 
     def __init__(self, table: ResidencyTable, models: SizedModels, is_protected: Callable[[Residency, float], bool]) -> None:
         self.options_of = models.options_of
-        self.demand: defaultdict[str, RecentDemand] = defaultdict(RecentDemand)
+        self.demand: defaultdict[Replica, RecentDemand] = defaultdict(RecentDemand)
         self.encoders = EncoderWork()
         self._table = table
         self._catalogue = models.catalogue
@@ -44,78 +44,80 @@ class ModelSizer:
 
     def for_load(self, head: Residency, now: float) -> MemoryChoice | None:
         """Choose for the load at the head of the queue. Return None if neither it nor a loaded model has a choice."""
-        resident = self._table.resident.get(head.name)
+        resident = self._table.resident.get(head.replica)
         is_asleep = resident is not None and resident.awake is not None  # it wakes with the size that it had
-        options = None if is_asleep else self.options_of(head.name)
+        options = None if is_asleep else self.options_of(head.replica)
         if options is None:
             if all(each.option is None for each in self._table.resident.values()):
                 return None
             options = ModelOptions.fixed(needs_of(head, resident))
         need = reduce(CacheNeed.merged, (lease.need for lease in head.leases), NO_NEED)
         is_generous = not (head.is_frugal or head.is_retry)
-        claim = self._claim(head.name, options, need, now, is_generous=is_generous)
-        view = self._view(head.name, options, now, need.required if head.is_restart else 0, is_background=head.urgency == BACKGROUND)
+        claim = self._claim(head.replica, options, need, now, is_generous=is_generous)
+        view = self._view(head.replica, options, now, need.required if head.is_restart else 0, is_background=head.urgency == BACKGROUND)
         if options.sizes.covering(0).is_paged and is_generous and head.urgency != BACKGROUND:
-            claim = claim._replace(need=self._with_usual_size(head.name, claim, view, now))
+            claim = claim._replace(need=self._with_usual_size(head.replica, claim, view, now))
         if head.displaced and self._could_return(head.displaced, options.sizes.covering(need.required), view):
             claim = claim._replace(need=claim.need._replace(ample=0), is_generous=False)
         choice = choose(claim, view)
         return choice._replace(is_for_agents=claim.need.spare > 0)
 
-    def _with_usual_size(self, name: str, claim: Claim, view: MemoryView, now: float) -> CacheNeed:
+    def _with_usual_size(self, replica: Replica, claim: Claim, view: MemoryView, now: float) -> CacheNeed:
         """Return the need of a server that is slow to grow, and is therefore offered its last size.
 
         It takes what its recent requests have needed. A further replica takes as much as one that has grown, or it would be of little use.
         """
-        demand, sizes = self._demand_of(name) or RecentDemand(), claim.options.sizes
-        siblings = [each.option.tokens for each in self._table.siblings(name) if each.option is not None]
+        demand, sizes = self._demand_of(replica) or RecentDemand(), claim.options.sizes
+        siblings = [each.option.tokens for each in self._table.siblings(replica) if each.option is not None]
         sibling_tokens = max([demand.peer_tokens, *siblings])
-        tokens = min(self.recent_tokens(name, now), demand.sized_tokens)
+        tokens = min(self.recent_tokens(replica, now), demand.sized_tokens)
         if sibling_tokens >= 2 * sizes.least:
             tokens = max(tokens, sibling_tokens)
         need = claim.need.merged(CacheNeed(ample=max(tokens, demand.sized_tokens)))
         can_have = view.reclaimable.has_space_for(sizes.covering(tokens).holding)
         return need.merged(CacheNeed(required=tokens)) if can_have else need
 
-    def _could_return(self, displaced: tuple[str, ...], option: RunOption, view: MemoryView) -> bool:
+    def _could_return(self, displaced: tuple[ModelOrReplica, ...], option: RunOption, view: MemoryView) -> bool:
         """Return whether other workers' models that gave way to a load could come back beside it, with smaller caches.
 
         The load must then leave them the space. Otherwise they would evict each other at every request.
         """
-        specs = [self._catalogue.get(name) for name in displaced if name in self._catalogue]
+        specs = [self._catalogue.get(name) for name in displaced if isinstance(name, str) and name in self._catalogue]
         free = view.free.copy()
         free.claim(option.holding)
         return any(free.has_space_for(Holding(spec.memory_bytes, spec.footprint)) for spec in specs)
 
-    def for_restart(self, name: str, options: ModelOptions, need: CacheNeed, now: float, *, is_background: bool = False) -> MemoryChoice:
+    def for_restart(
+        self, replica: Replica, options: ModelOptions, need: CacheNeed, now: float, *, is_background: bool = False
+    ) -> MemoryChoice:
         """Choose for a loaded model, as if it restarted now."""
-        claim = self._claim(name, options, need, now)
-        return choose(claim, self._view(name, options, now, need.required, is_background=is_background))
+        claim = self._claim(replica, options, need, now)
+        return choose(claim, self._view(replica, options, now, need.required, is_background=is_background))
 
-    def for_start(self, name: str, options: ModelOptions, need: CacheNeed, now: float) -> MemoryChoice:
+    def for_start(self, replica: Replica, options: ModelOptions, need: CacheNeed, now: float) -> MemoryChoice:
         """Choose for a further replica, as if it started now beside its siblings."""
-        return choose(self._claim(name, options, need, now), self._view(name, options, now))
+        return choose(self._claim(replica, options, need, now), self._view(replica, options, now))
 
-    def least(self, name: str, options: ModelOptions, now: float) -> RunOption:
+    def least(self, replica: Replica, options: ModelOptions, now: float) -> RunOption:
         """Return the option with the least cache, on the device that the model would get now."""
         sizes = options.sizes
         if options.on_cpu is not None:
-            sizes = sizes_for(self._claim(name, options, NO_NEED, now), self._view(name, options, now))
+            sizes = sizes_for(self._claim(replica, options, NO_NEED, now), self._view(replica, options, now))
         return sizes.covering(0)
 
-    def recent_tokens(self, name: str, now: float) -> int:
+    def recent_tokens(self, replica: Replica, now: float) -> int:
         """Return the cache that the model's recent requests have needed."""
-        demand = self._demand_of(name)
-        return 0 if demand is None else demand.tokens(now, self._restart_s(name))
+        demand = self._demand_of(replica)
+        return 0 if demand is None else demand.tokens(now, self._restart_s(replica.model))
 
-    def agent_need(self, name: str, now: float) -> CacheNeed:
+    def agent_need(self, replica: Replica, now: float) -> CacheNeed:
         """Return the need of the model's latest agent, or NO_NEED if none has used it lately."""
-        demand = self._demand_of(name)
-        return NO_NEED if demand is None else demand.agent_need(now, self._restart_s(name))
+        demand = self._demand_of(replica)
+        return NO_NEED if demand is None else demand.agent_need(now, self._restart_s(replica.model))
 
-    def _demand_of(self, name: str) -> RecentDemand | None:
+    def _demand_of(self, replica: Replica) -> RecentDemand | None:
         """Return a replica's demand. A new one expects that of its model's first."""
-        return self.demand.get(name) or self.demand.get(model_of(name))
+        return self.demand.get(replica) or self.demand.get(Replica(replica.model))
 
     def without_surplus(self, residency: Residency, now: float, *, keeps_tool_call: bool = False) -> RunOption | None:
         """Return the option that an idle model could shrink to, or None if it has no spare cache."""
@@ -124,15 +126,15 @@ class ModelSizer:
             return None
         if residency.model in self._catalogue.retired:  # a removed model restarts only to finish a request
             return None
-        options = self.options_of(residency.name)
-        if options is None or residency.name in self._table.waiting:
+        options = self.options_of(residency.replica)
+        if options is None or residency.replica in self._table.waiting:
             return None
         sizes = options.on_cpu if running.is_on_cpu and options.on_cpu is not None else options.sizes
-        tokens = self.recent_tokens(residency.name, now)
+        tokens = self.recent_tokens(residency.replica, now)
         if keeps_tool_call and not running.is_paged:
-            tokens = max(tokens, round((1 + NEXT_TURN_SHARE) * self.agent_need(residency.name, now).likely))
+            tokens = max(tokens, round((1 + NEXT_TURN_SHARE) * self.agent_need(residency.replica, now).likely))
         smaller = sizes.covering(tokens)
-        if running.is_paged and (2 * smaller.tokens > running.tokens or now - residency.idle_since < self._restart_s(residency.name)):
+        if running.is_paged and (2 * smaller.tokens > running.tokens or now - residency.idle_since < self._restart_s(residency.model)):
             return None  # it would be away for longer than it has been idle, or for little
         return smaller if smaller.tokens < running.tokens else None
 
@@ -142,38 +144,38 @@ class ModelSizer:
 
     def forget(self, name: str) -> None:
         """Drop what is known of a model that was removed."""
-        for replica in [each for each in self.demand if model_of(each) == name]:
+        for replica in [each for each in self.demand if each.model == name]:
             del self.demand[replica]
         self.encoders.forget(name)
 
-    def _claim(self, name: str, options: ModelOptions, need: CacheNeed, now: float, *, is_generous: bool = True) -> Claim:
-        need = need.merged(CacheNeed(ample=self.recent_tokens(name, now), spare=self.agent_need(name, now).spare))
+    def _claim(self, replica: Replica, options: ModelOptions, need: CacheNeed, now: float, *, is_generous: bool = True) -> Claim:
+        need = need.merged(CacheNeed(ample=self.recent_tokens(replica, now), spare=self.agent_need(replica, now).spare))
         if options.on_cpu is None:
             return Claim(options, need, is_generous)
         rival = self._rival()
-        swap_s = self._restart_s(name) + (self._restart_s(rival) if rival else 0.0)
-        return Claim(options, need, is_generous, self.encoders.is_worth_a_swap(model_of(name), swap_s))
+        swap_s = self._restart_s(replica.model) + (self._restart_s(rival) if rival else 0.0)
+        return Claim(options, need, is_generous, self.encoders.is_worth_a_swap(replica.model, swap_s))
 
-    def _view(self, name: str, options: ModelOptions, now: float, required: int = 0, *, is_background: bool = False) -> MemoryView:
+    def _view(self, replica: Replica, options: ModelOptions, now: float, required: int = 0, *, is_background: bool = False) -> MemoryView:
         """Return the memory as a load sees it. Its siblings keep their GPUs, unless a cache of `required` tokens needs them."""
         budget = self._table.budget
-        others = [each for each in self._table.resident.values() if _stays_beside(each, name)]
+        others = [each for each in self._table.resident.values() if _stays_beside(each, replica)]
         free = budget.free_beside(others, budget.share.now_bytes)
         for waiting in self._table.waiting.values():
-            if waiting.name != name:
+            if waiting.replica != replica:
                 free.claim(self._least_of_waiting(waiting))
-        kept = [each for each in others if each.is_fixed or each.name == name]
-        shrinkable = [each for each in others if each.model != model_of(name) or each.name == name]
+        kept = [each for each in others if each.is_fixed or each.replica == replica]
+        shrinkable = [each for each in others if each.model != replica.model or each.replica == replica]
         if is_background:
             kept += [each for each in others if each not in kept and self._is_protected(each, now)]
             shrinkable = [each for each in shrinkable if each not in kept]
         surpluses = self._surpluses(shrinkable, now, keeps_tool_call=True)
         last_surpluses = self._surpluses(shrinkable, now, keeps_tool_call=False)
-        unloaded = self._unloaded(name) if options.start_tokens else []
-        has_others = bool(others or self._table.waiting.keys() - {name})
+        unloaded = self._unloaded(replica.model) if options.start_tokens else []
+        has_others = bool(others or self._table.waiting.keys() - {replica})
         reclaimable = budget.free_beside(kept, budget.share.background_bytes if is_background else budget.share.most_bytes)
-        leaving = self._table.siblings_to_displace(name, options.sizes.covering(required).holding, kept) if required else ()
-        for card in self._table.sibling_cards(name, leaving):
+        leaving = self._table.siblings_to_displace(replica, options.sizes.covering(required).holding, kept) if required else ()
+        for card in self._table.sibling_cards(replica, leaving):
             free.cards[card] = reclaimable.cards[card] = 0
         beside_rival = self._beside_rival(options, free)
         return MemoryView(free, reclaimable, surpluses, unloaded, beside_rival, has_others, last_surpluses)
@@ -183,24 +185,24 @@ class ModelSizer:
         for each in sorted(models, key=lambda each: each.last_use):
             smaller = self.without_surplus(each, now, keeps_tool_call=keeps_tool_call)
             if smaller is not None:
-                surpluses.append(SurplusCache(each.name, each.holding, smaller))
+                surpluses.append(SurplusCache(each.replica, each.holding, smaller))
         return surpluses
 
     def _least_of_waiting(self, waiting: Residency) -> Holding:
         """Return the memory that a waiting load needs. Its own `holding` may be that of the larger server which it replaces."""
-        options = self.options_of(waiting.name)
+        options = self.options_of(waiting.replica)
         if options is None or options.on_cpu is not None:
             return waiting.holding
         required = max((lease.need.required for lease in waiting.leases), default=0)
         return options.sizes.covering(required).holding
 
-    def card_preference(self, name: str) -> CardPreference | None:
+    def card_preference(self, replica: Replica) -> CardPreference | None:
         """Return what decides among the GPUs that have space for a load, or None if the worker has at most one."""
         table = self._table
         if len(table.budget.pools) <= 2:
             return None
         running = [(each.cards, max(len(each.leases), each.stage is Stage.LOADING)) for each in table.resident.values()]
-        absent = [each.footprint.gpu_sizes for each in self._unloaded(model_of(name)) if each.footprint is not None]
+        absent = [each.footprint.gpu_sizes for each in self._unloaded(replica.model) if each.footprint is not None]
         return card_preference([pool.capacity_bytes for pool in table.budget.pools[1:]], running, absent)
 
     def _unloaded(self, name: str) -> list[Holding]:
@@ -208,7 +210,7 @@ class ModelSizer:
         hidden = unlisted_names(self._catalogue.names)
         holdings = []
         for spec in islice(self._catalogue, MAX_ABSENT + len(hidden)):
-            is_held = spec.name == name or bool(table.replica_names(spec.name))
+            is_held = spec.name == name or bool(table.replicas_of(spec.name))
             if is_held or spec.base or not spec.memory_bytes or (spec.is_simulated and spec.name in hidden):
                 continue
             holding = Holding(spec.memory_bytes, spec.footprint)
@@ -224,8 +226,8 @@ class ModelSizer:
         if not is_smaller or self._table.budget.too_large("", options.on_cpu.covering(0).holding) is not None:
             return None
         beside = free.copy()
-        resident = self._table.resident.get(rival)
-        if rival not in self._table.waiting and (resident is None or resident.stage is Stage.CLOSING):
+        resident = self._table.resident.get(Replica(rival))
+        if Replica(rival) not in self._table.waiting and (resident is None or resident.stage is Stage.CLOSING):
             beside.claim(Holding(spec.memory_bytes, spec.footprint))
         return beside
 
@@ -235,15 +237,15 @@ class ModelSizer:
             return self.encoders.last_on_gpus
         on_gpus = [spec for spec in self._catalogue if spec.footprint is not None and spec.footprint.gpus]
         for spec in sorted(on_gpus, key=lambda spec: spec.memory_bytes, reverse=True):
-            options = self.options_of(spec.name)
+            options = self.options_of(Replica(spec.name))
             is_encoder = options is not None and options.on_cpu is not None
             if not is_encoder and self._table.budget.too_large(spec.name, Holding(spec.memory_bytes, spec.footprint)) is None:
                 return spec.name
         return ""
 
 
-def _stays_beside(residency: Residency, name: str) -> bool:
-    """Return whether a cache entry keeps its memory while the model `name` loads. A model that sleeps or goes to sleep does."""
+def _stays_beside(residency: Residency, replica: Replica) -> bool:
+    """Return whether a cache entry keeps its memory while the model `replica` loads. A model that sleeps or goes to sleep does."""
     if residency.awake is not None or residency.is_stuck:
         return True
-    return residency.name != name and residency.stage is not Stage.CLOSING
+    return residency.replica != replica and residency.stage is not Stage.CLOSING

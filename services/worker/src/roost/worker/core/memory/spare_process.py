@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.memory.pools import Holding
+from roost.cluster.replica import Replica
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Stage
 
@@ -46,9 +47,9 @@ class SpareProcessPolicy:
         for name in (*waiting, self.requested, *likely):
             if name not in self.models:
                 continue
-            held = self._cache.get(name)
+            held = self._cache.get(Replica(name))
             is_out = held is None or held.stage is Stage.CLOSING or held.is_draining
-            if is_out and self._cache.fits_beside_pinned(name, self._holding(name)):
+            if is_out and self._cache.fits_beside_pinned(Replica(name), self._holding(name)):
                 yield name
 
     def _holding(self, name: str) -> Holding:

@@ -103,7 +103,7 @@ class ToolCallGrowth:
         limit_s = min(long_s, max(PLAIN_WAIT_S, demand.waited_s))
         if job.deadline is not None:
             limit_s = min(limit_s, DEADLINE_SHARE * job.deadline.timeout_s)
-        likely_s = max(self._expected.step_s(job.replica), demand.latest_agent_step_s(now))
+        likely_s = max(self._expected.step_s(job.model), demand.latest_agent_step_s(now))
         if max(starts) + likely_s > began_at + limit_s:  # it would probably be in vain
             return began_at
         return min(began_at + limit_s, min(starts) + long_s)
@@ -123,14 +123,14 @@ class ToolCallGrowth:
     def _pays(self, job: Job, lost_s: float, now: float) -> bool:
         """Return whether a restart costs less than held calls, and lets the job meet its deadline."""
         step_s = self._step_s(job, now)
-        restart_s = self._expected.load_s(job.replica) + lost_s
+        restart_s = self._expected.load_s(job.model) + lost_s
         if job.deadline is not None and now + restart_s + step_s > job.deadline.at:
             return False
         return restart_s <= max(HELD_STEPS * step_s, self._sizer.demand[job.replica].waited_s)
 
     def _step_s(self, job: Job, now: float) -> float:
         """Return how long an agent's request usually runs. Most of the model's requests may be much shorter."""
-        return max(self._expected.step_s(job.replica), self._sizer.demand[job.replica].agent_step_s(now))
+        return max(self._expected.step_s(job.model), self._sizer.demand[job.replica].agent_step_s(now))
 
 
 def _is_agent(job: Job) -> bool:

@@ -3,6 +3,7 @@
 from collections.abc import Container
 from typing import NamedTuple
 
+from roost.cluster.replica import Replica
 from roost.worker.core.jobs import Job
 from roost.worker.core.memory.options import NO_NEED, CacheNeed
 
@@ -55,13 +56,13 @@ class CacheWaits:
         """Let a job try again, although no cache has been freed."""
         self._asleep.pop(job, None)
 
-    def is_awaited(self, model: str) -> bool:
+    def is_awaited(self, replica: Replica) -> bool:
         """Return whether a job waits for the model's cache."""
-        return any(job.replica == model for job in self.waiting)
+        return any(job.replica == replica for job in self.waiting)
 
-    def awaited_tokens(self, model: str) -> int:
+    def awaited_tokens(self, replica: Replica) -> int:
         """Return the cache that would hold any job that waits for the model's, beside those that kept it out."""
-        return max((job.crowded_need.likely for job in self.waiting if job.replica == model), default=0)
+        return max((job.crowded_need.likely for job in self.waiting if job.replica == replica), default=0)
 
     def need_of_agents(self, job: Job) -> CacheNeed:
         """Return the cache for which agents wait on a job's replica."""
@@ -105,8 +106,8 @@ class CacheWaits:
         if self.agents:
             self.agents.pop(job, None)
 
-    def _wake(self, model: str) -> None:
-        self._asleep = {job: None for job in self._asleep if job.replica != model}
+    def _wake(self, replica: Replica) -> None:
+        self._asleep = {job: None for job in self._asleep if job.replica != replica}
 
     def has_senior_running(self, job: Job) -> bool:
         return any(other.replica == job.replica and other.rank > job.rank for other in self._running)

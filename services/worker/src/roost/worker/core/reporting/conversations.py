@@ -20,8 +20,8 @@ from roost.cluster.conversations import (
     HeldConversations,
     is_next_turn,
 )
-from roost.cluster.models.replica_names import MAX_REPLICATED_NAME, model_of, number_of, replica_name
 from roost.cluster.prefix import MIN_SAVED_TOKENS, PromptHashes, TextBytes
+from roost.cluster.replica import MAX_REPLICATED_NAME, Replica, model_of
 from roost.worker.core.jobs import Job, OpenPrompt
 from roost.worker.core.reporting.cache_capacity import CacheCapacity
 from roost.worker.core.reporting.prompt_sizes import KnownPrompt
@@ -55,7 +55,7 @@ class KvInventory(Protocol):
 class _Entry:
     held: HeldConversation
     turn_id: int  # the id in its last request's own description
-    model: str  # the replica; for a LoRA adapter, of the base model
+    replica: Replica  # for a LoRA adapter, of the base model
     is_managed: bool
     job: Job | None  # while its turn runs
     number: int  # of its last turn, among all of the worker's
@@ -79,15 +79,15 @@ class ConversationTracker:
         self._evicted: dict[int, HeldConversation] = {}  # the latest that servers have had no space for
         self._evicted_index = ConversationIndex()
         self._mirrored: dict[int, HeldConversation] = {}  # the entries that are reported as they are
-        self._used_tokens: Counter[str] = Counter()  # the sum of `own_tokens`, by model
-        self._capacities: dict[str, CacheCapacity] = {}  # of the loaded models
+        self._used_tokens: Counter[Replica] = Counter()  # the sum of `own_tokens`
+        self._capacities: dict[Replica, CacheCapacity] = {}  # of the loaded models
         self._inventory: Sequence[StoredKv] = ()
         self._table: HeldConversations | None = NO_CONVERSATIONS  # None once it is outdated
 
-    def set_capacity(self, model: str, tokens: int) -> None:
+    def set_capacity(self, replica: Replica, tokens: int) -> None:
         """Record the size that a loaded model's server states for its cache. With LMCache, it has more than that."""
-        if not self._times.timings.get(model_of(model), UNMEASURED).keeps_kv_in_ram:
-            self._capacities[model] = CacheCapacity(tokens)
+        if not self._times.timings.get(replica.model, UNMEASURED).keeps_kv_in_ram:
+            self._capacities[replica] = CacheCapacity(tokens)
 
     def begin(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> KnownPrompt:
         """Record that a request has started to run, and return how much of its prompt the server should have."""
@@ -132,7 +132,7 @@ class ConversationTracker:
             return known
         self._evicted_index.remove(self._evicted.pop(match.held.id))
         lost = TextBytes(max(0, match.shared_bytes - known.cached))
-        return known._replace(lost=lost, depth_tokens=self._used_tokens[entry.model] + match.held.tokens)
+        return known._replace(lost=lost, depth_tokens=self._used_tokens[entry.replica] + match.held.tokens)
 
     def _remember_evicted(self, held: HeldConversation) -> None:
         if held.id in self._evicted or len(self._evicted) >= MAX_EVICTED:
@@ -140,18 +140,18 @@ class ConversationTracker:
         self._evicted[held.id] = held
         self._evicted_index.add(held)
 
-    def replica_with(self, prompt: OpenPrompt, replicas: Sequence[str]) -> str:
-        """Return which of a model's replicas has the conversation that a prompt continues, or ""."""
+    def replica_with(self, prompt: OpenPrompt, replicas: Sequence[Replica]) -> Replica | None:
+        """Return which of a model's replicas has the conversation that a prompt continues, or None."""
         lengths = {}
-        for name in replicas:
-            match = next(self._index.matches(on_replica(prompt.turn, name).model, prompt.turn.tenant, prompt.hashes), None)
+        for replica in replicas:
+            match = next(self._index.matches(on_replica(prompt.turn, replica).model, prompt.turn.tenant, prompt.hashes), None)
             if match is not None and is_next_turn(match):
-                lengths[name] = match.shared_bytes
-        return max(lengths, key=lengths.__getitem__, default="")
+                lengths[replica] = match.shared_bytes
+        return max(lengths, key=lengths.__getitem__, default=None)
 
-    def capacity_tokens(self, model: str) -> int:
+    def capacity_tokens(self, replica: Replica) -> int:
         """Return the capacity of the cache that a loaded model's server owns, or 0 if that is unknown."""
-        capacity = self._capacities.get(model)
+        capacity = self._capacities.get(replica)
         return 0 if capacity is None or capacity.tokens > MAX_TOKENS else round(capacity.tokens)
 
     def withdraw(self, job: Job) -> None:
@@ -190,12 +190,12 @@ class ConversationTracker:
         self._add(entry)
         self._evict(job.replica, capacity.tokens)
 
-    def unloaded(self, model: str) -> None:
+    def unloaded(self, replica: Replica) -> None:
         """Record that a model has lost its cache."""
-        self._capacities.pop(model, None)
-        timing = self._times.timings.get(model_of(model), UNMEASURED)
+        self._capacities.pop(replica, None)
+        timing = self._times.timings.get(replica.model, UNMEASURED)
         is_kept = timing.keeps_kv_in_ram or timing.kv_token_bytes > 0
-        for entry in [each for each in self._entries.values() if each.model == model]:
+        for entry in [each for each in self._entries.values() if each.replica == replica]:
             if entry.job is not None:
                 _unload_earlier(entry, is_kept=is_kept)
                 continue
@@ -247,19 +247,19 @@ class ConversationTracker:
     def _depth(self, wanted: _Entry) -> int:
         depth = 0
         for entry in reversed(self._entries.values()):
-            if entry.model == wanted.model:
+            if entry.replica == wanted.replica:
                 depth += entry.own_tokens
             if entry is wanted:
                 break
         return depth
 
-    def _evict(self, model: str, capacity_tokens: float) -> None:
+    def _evict(self, replica: Replica, capacity_tokens: float) -> None:
         """Drop the conversations that no longer fit, and shorten the next. Servers evict a conversation's last tokens first."""
-        while self._used_tokens[model] > capacity_tokens:
-            oldest = next((each for each in self._entries.values() if each.model == model and each.job is None), None)
+        while self._used_tokens[replica] > capacity_tokens:
+            oldest = next((each for each in self._entries.values() if each.replica == replica and each.job is None), None)
             if oldest is None:
                 return
-            excess_tokens = self._used_tokens[model] - capacity_tokens
+            excess_tokens = self._used_tokens[replica] - capacity_tokens
             if excess_tokens < oldest.own_tokens:
                 self._shorten(oldest, excess_tokens)
                 return
@@ -282,7 +282,7 @@ class ConversationTracker:
     def _add(self, entry: _Entry) -> None:
         self._entries[entry.held.id] = entry
         self._index.add(entry.held)
-        self._used_tokens[entry.model] += entry.own_tokens
+        self._used_tokens[entry.replica] += entry.own_tokens
         if entry.job is not None or not entry.is_managed:
             self._mirrored[entry.held.id] = entry.held
         self._table = None
@@ -290,15 +290,15 @@ class ConversationTracker:
     def _remove(self, entry: _Entry) -> None:
         del self._entries[entry.held.id]
         self._index.remove(entry.held)
-        self._used_tokens[entry.model] -= entry.own_tokens
+        self._used_tokens[entry.replica] -= entry.own_tokens
         self._mirrored.pop(entry.held.id, None)
         self._table = None
 
 
-def on_replica(turn: HeldConversation, replica: str) -> HeldConversation:
+def on_replica(turn: HeldConversation, replica: Replica) -> HeldConversation:
     """Return a turn as it is reported from this replica's cache. The name of its model or adapter gets the replica's number."""
-    number = number_of(replica)
-    return turn if number == 1 or len(turn.model) > MAX_REPLICATED_NAME else turn._replace(model=replica_name(turn.model, number))
+    model = model_of(turn.model)
+    return turn if replica.number == 1 or len(model) > MAX_REPLICATED_NAME else turn._replace(model=Replica(model, replica.number))
 
 
 def _replacement_of(job: Job, entry: _Entry | None) -> _Entry | None:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from roost.cluster.errors import EngineFailed, RoostError
-from roost.cluster.models.replica_names import further_replicas
+from roost.cluster.replica import ModelOrReplica, further_replicas
 from roost.cluster.worker_state import MAX_FAILING, MAX_FAILURE_TEXT, NOTHING_FAILS, ModelFailure
 from roost.placement.state.failures import HALF_OPEN_AFTER, JITTER, backoff_s, strikes
 
@@ -21,15 +21,15 @@ class ModelFailures:
 
     def __init__(self) -> None:
         self.has_changed = False  # set on every change; the reader resets it
-        self.snapshot: Mapping[str, ModelFailure] = NOTHING_FAILS
+        self.snapshot: Mapping[ModelOrReplica, ModelFailure] = NOTHING_FAILS
         self._last_failed = ("", "")  # model and request
         self._counted_at: dict[str, float] = {}  # when each model's count of failed requests last rose
 
-    def load_failed(self, model: str, error: RoostError) -> None:
+    def load_failed(self, model: ModelOrReplica, error: RoostError) -> None:
         known = self.snapshot.get(model, NO_FAILURE)
         self._store(model, ModelFailure(known.failed_loads + 1, known.lost_calls, _why(error)))
 
-    def loaded(self, model: str) -> None:
+    def loaded(self, model: ModelOrReplica) -> None:
         """Reset a model's count of failed loads after a successful load.
 
         Keep its count of failed requests, since a model that loads may still fail to serve.
@@ -77,7 +77,7 @@ class ModelFailures:
         self.snapshot = NOTHING_FAILS
         self.has_changed = True
 
-    def _store(self, model: str, failing: ModelFailure) -> None:
+    def _store(self, model: ModelOrReplica, failing: ModelFailure) -> None:
         after = {name: each for name, each in self.snapshot.items() if name != model}
         if failing.failed_loads or failing.lost_calls:
             after[model] = failing
@@ -87,7 +87,7 @@ class ModelFailures:
         self.has_changed = True
 
     def __repr__(self) -> str:
-        return f"<ModelFailures of {', '.join(self.snapshot) or 'nothing'}>"
+        return f"<ModelFailures of {', '.join(map(str, self.snapshot)) or 'nothing'}>"
 
 
 def _why(error: RoostError) -> str:

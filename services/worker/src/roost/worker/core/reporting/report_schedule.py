@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping
 
+from roost.cluster.replica import ModelOrReplica
 from roost.cluster.worker_state import NOTHING_FAILS, ModelFailure
 from roost.placement.rng import Rng
 
@@ -23,7 +24,7 @@ class ReportSchedule:
         self._failing = NOTHING_FAILS
         self._gap_s = interval_s
 
-    def changed(self, failing: Mapping[str, ModelFailure] = NOTHING_FAILS) -> bool:
+    def changed(self, failing: Mapping[ModelOrReplica, ModelFailure] = NOTHING_FAILS) -> bool:
         """Bring the next report to the scheduler forward because the worker's state changed. Return whether its due time moved.
 
         The report is sent soonest if the per-model failure counts, `failing`, have changed.
@@ -32,7 +33,7 @@ class ReportSchedule:
         is_earlier, self._gap_s = gap_s < self._gap_s, gap_s
         return is_earlier
 
-    def sent(self, now: float, failing: Mapping[str, ModelFailure] = NOTHING_FAILS, changes_at: float = math.inf) -> None:
+    def sent(self, now: float, failing: Mapping[ModelOrReplica, ModelFailure] = NOTHING_FAILS, changes_at: float = math.inf) -> None:
         """Record a report. `changes_at` is when time alone will change the state."""
         self._sent_at = now
         self._failing = failing

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from roost.cluster.gpu_status import GpuStatus
+from roost.cluster.replica import ModelOrReplica
 from roost.cluster.worker_state import (
     CacheCounters,
     CacheResult,
@@ -51,7 +52,7 @@ class ReportBuilder:
         self._counts = CacheCounters()
 
     @property
-    def failing(self) -> Mapping[str, ModelFailure]:
+    def failing(self) -> Mapping[ModelOrReplica, ModelFailure]:
         """The counts of consecutive failed loads and failed requests, by model name. The mapping is cached until a count changes."""
         return self._core.failures.snapshot
 
@@ -138,7 +139,9 @@ class ReportBuilder:
             *self.readiness,
         )
 
-    def _changes(self, follows: int, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming]) -> ReportDelta | None:
+    def _changes(
+        self, follows: int, models: Mapping[str, ModelStatus], timings: Mapping[ModelOrReplica, ModelTiming]
+    ) -> ReportDelta | None:
         if not follows or self._statuses_version == _NO_VERSION:
             return None
         statuses = self._core.statuses

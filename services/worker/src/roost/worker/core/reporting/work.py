@@ -17,8 +17,8 @@ import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from roost.cluster.models.replica_names import model_of
 from roost.cluster.prefix import MIN_SAVED_TOKENS
+from roost.cluster.replica import Replica
 from roost.cluster.work import MAX_COUNTED_REQUESTS, MAX_NUMBER, ModelWork, ServerSpeeds, TypicalRequest
 from roost.worker.core.jobs import Job
 from roost.worker.core.measurements import OUTLIER_RATIO
@@ -142,7 +142,7 @@ class WorkTracker:
 
     def __init__(self, times: MeasuredTimes) -> None:
         self._times = times
-        self._servers: dict[str, _Server] = {}  # least recently used first
+        self._servers: dict[Replica, _Server] = {}  # least recently used first
 
     def begin(self, job: Job, known: KnownPrompt, now: float) -> None:
         """Record that a request has gone to its server."""
@@ -240,23 +240,23 @@ class WorkTracker:
                 _time_decode(server, request, job, now)
         _count_request(server, prompt, job, is_next_turn=request.known.is_next_turn)
         server.counted_at = now
-        self._times.record_work(job.replica, server.meter.speeds, server.typical)
+        self._times.record_work(job.replica.key, server.meter.speeds, server.typical)
 
-    def unloaded(self, model: str) -> None:
+    def unloaded(self, replica: Replica) -> None:
         """Forget the resting conversations of a model that has lost its cache."""
-        server = self._servers.get(model)
-        timing = self._times.timings.get(model_of(model), UNMEASURED)
+        server = self._servers.get(replica)
+        timing = self._times.timings.get(replica.model, UNMEASURED)
         if server is not None and not (timing.kv_token_bytes or timing.keeps_kv_in_ram):
             server.resting = RestingConversations()
 
-    def forget_speeds(self, model: str) -> None:
+    def forget_speeds(self, replica: Replica) -> None:
         """Measure a model anew, because it has moved to another kind of device."""
-        self._servers.pop(model, None)
-        self._times.forget_requests(model)
+        self._servers.pop(replica, None)
+        self._times.forget_requests(replica.key)
 
-    def work(self, model: str, cache_tokens: int, now: float) -> tuple[ModelWork | None, float]:
+    def work(self, replica: Replica, cache_tokens: int, now: float) -> tuple[ModelWork | None, float]:
         """Return the model's work, or None if it has had none, and when time alone will have changed that."""
-        server = self._servers.get(model)
+        server = self._servers.get(replica)
         if server is None:
             return None, math.inf
         resting = server.resting
@@ -274,18 +274,18 @@ class WorkTracker:
 
     def age(self, now: float) -> None:
         """Age the speeds of the servers that are not used, and give their measurements less weight."""
-        for model, server in self._servers.items():
+        for replica, server in self._servers.items():
             before = server.meter.speeds, server.typical
             server.meter.age(now)
             if server.typical.requests > 1 and now >= server.counted_at + IDLE_HALF_LIFE_S and not server.requests:
                 server.typical = server.typical._replace(requests=server.typical.requests // 2)
                 server.counted_at = now
             if before != (server.meter.speeds, server.typical):
-                self._times.record_work(model, server.meter.speeds, server.typical)
+                self._times.record_work(replica.key, server.meter.speeds, server.typical)
 
-    def _server_of(self, model: str) -> _Server:
-        server = self._servers.pop(model) if model in self._servers else _Server()
-        self._servers[model] = server
+    def _server_of(self, replica: Replica) -> _Server:
+        server = self._servers.pop(replica) if replica in self._servers else _Server()
+        self._servers[replica] = server
         if len(self._servers) > MAX_TIMED_MODELS:
             idle = [name for name, each in self._servers.items() if not each.requests and each is not server]
             if idle:

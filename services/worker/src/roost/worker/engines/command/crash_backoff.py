@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
+from roost.cluster.replica import Replica
 
 FIRST_DELAY_S: Final = 2.0  # after the second crash in a row; it doubles with each further one
 MAX_DELAY_S: Final = 60.0
@@ -23,7 +24,7 @@ class CrashBackoff:
     """Counts each model's crashes and failed starts in a row with the same settings. One causes no delay. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._crashes: dict[str, _Crashes] = {}
+        self._crashes: dict[Replica, _Crashes] = {}
 
     def crashed(self, spec: ModelSpec, why: str, now: float, *, ran_s: float = 0.0) -> None:
         """Record a failed start, or a crash `ran_s` seconds after the server became ready."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final, cast
 
 from roost.cluster.errors import EngineFailed
-from roost.cluster.models.replica_names import model_of
+from roost.cluster.replica import Replica
 from roost.worker.conversations.matching import Conversation
 from roost.worker.conversations.saved import SavedConversation
 from roost.worker.conversations.store import ConversationStore, save_limit_s
@@ -41,9 +41,9 @@ class AdmittedCall:
 class ServerSlots:
     """The slots of one server. The server reveals a request's slot only at its end, so the worker picks the slot itself."""
 
-    def __init__(self, replica: str, store: ConversationStore, calls: SlotCalls, layout: SlotLayout) -> None:
+    def __init__(self, replica: Replica, store: ConversationStore, calls: SlotCalls, layout: SlotLayout) -> None:
         self.replica = replica
-        self.model, self.store, self.calls, self.layout = model_of(replica), store, calls, layout
+        self.model, self.store, self.calls, self.layout = replica.model, store, calls, layout
         self.saver = SlotSaver(self.model, store, calls, layout)
         self.manager = KvCacheManager(layout, self.saver)
         self.siblings = Siblings()
