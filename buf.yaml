@@ -15,15 +15,13 @@ lint:
     - proto/roost/v1/etcd.proto # external protocol
     - proto/roost/v1/open_inference.proto # external protocol
   ignore_only:
-    # Worker.Forward streams the same events as Worker.Generate. A streamed method takes the request of its unary one, as in Gemini's API.
+    # A streamed method takes the request of its unary one, as in Gemini's API.
     RPC_REQUEST_STANDARD_NAME:
       - proto/roost/api/v1/inference.proto
     RPC_REQUEST_RESPONSE_UNIQUE:
       - proto/roost/api/v1/inference.proto
-      - proto/roost/v1/worker.proto
     RPC_RESPONSE_STANDARD_NAME:
       - proto/roost/api/v1/inference.proto
-      - proto/roost/v1/worker.proto
     DIRECTORY_SAME_PACKAGE:
       - proto/roost/v1 # needed by the three external protocols
 breaking:

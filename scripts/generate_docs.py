@@ -34,7 +34,6 @@ from roost.v1 import (
     coordinator_pb2,
     gateway_hub_pb2,
     gossip_pb2,
-    inference_pb2,
     records_pb2,
     scheduler_pb2,
     weights_pb2,
@@ -80,7 +79,6 @@ def services_table() -> str:
     rows = ["| RPC | Request | Response | Meaning |", "| --- | --- | --- | --- |"]
     for module in (
         api_pb2,
-        inference_pb2,
         scheduler_pb2,
         coordinator_pb2,
         admin_pb2,

@@ -21,8 +21,8 @@ from typing import Final
 
 from cluster_under_test import MODES, running_cluster
 
-from roost.client import RoostClient, Token
 from roost.cluster.errors import RoostError
+from roost.gateway.text_client import TextClient, Token
 
 WORKERS, SLOTS = 3, 2
 MODEL_BYTES, TOKENS, RESPONSE_S = 5_300_000_000, 8, 2.0
@@ -39,7 +39,7 @@ options = {{ time_scale = 10.0, tier = "network-100gbe", profile = "small-l40s" 
 """
 
 
-async def send(client: RoostClient, tenant: str, model: str) -> float:
+async def send(client: TextClient, tenant: str, model: str) -> float:
     """Run one request and return its TTFT, which is infinite if it failed."""
     sent_at, ttft_s = time.monotonic(), math.inf
     try:
@@ -52,7 +52,7 @@ async def send(client: RoostClient, tenant: str, model: str) -> float:
     return ttft_s
 
 
-async def offer(client: RoostClient, tenant: str, models: Sequence[str], rate: float, seconds: float) -> list[float]:
+async def offer(client: TextClient, tenant: str, models: Sequence[str], rate: float, seconds: float) -> list[float]:
     """Send Poisson arrivals for `seconds`, and return their TTFTs in ascending order."""
     rng, sent = random.Random(tenant), []  # must be reproducible
     async with asyncio.TaskGroup() as tasks:

@@ -21,8 +21,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from roost.client import Resumed, RoostClient, Scheduled, Token
-from roost.client.requests import GenerateOptions
+from roost.flow.stream_events import Resumed
+from roost.gateway.router.messages import Scheduled
+from roost.gateway.text_client import GenerateOptions, TextClient, Token
 
 sys.path.append(str(Path(__file__).parents[2] / "tests/support"))
 from local_cluster import LocalCluster
@@ -34,10 +35,9 @@ size = 253113024
 limits = {{ context_tokens = 2048, max_tokens = 1024 }}
 """
 PROMPTS: Final = ("Once upon a time there was", "The three most common causes of outages in distributed systems are")
-PENALTIES: Final[GenerateOptions] = {"presence_penalty": 0.5, "frequency_penalty": 0.3, "repeat_penalty": 1.2}
 SAMPLINGS: Final[dict[str, GenerateOptions]] = {
     "greedy": {},
-    "sampled, penalties": {"temperature": 0.8, "top_p": 0.9, "top_k": 40, **PENALTIES},
+    "sampled": {"temperature": 0.8, "top_p": 0.9, "top_k": 40},
 }
 MIGRATION_SPACING: Final = 20  # tokens between migrations; a stream may advance up to 14 tokens before it moves
 WORKERS: Final = ("worker-1", "worker-2")
@@ -45,9 +45,9 @@ WORKERS: Final = ("worker-1", "worker-2")
 
 @dataclass
 class MigratedGeneration:
-    """A generation as seen by the client: token IDs and migration pauses."""
+    """A generation as seen by the client: each token's text, and migration pauses."""
 
-    ids: list[int] = field(default_factory=list)
+    texts: list[str] = field(default_factory=list)
     pauses_s: list[float] = field(default_factory=list)
 
 
@@ -61,7 +61,7 @@ def points(tokens: int, moves: int, seed: str) -> frozenset[int]:
 
 
 async def generate_with_migrations(
-    client: RoostClient, prompt: str, sampling: str, max_tokens: int, moves_at: frozenset[int]
+    client: TextClient, prompt: str, sampling: str, max_tokens: int, moves_at: frozenset[int]
 ) -> MigratedGeneration:
     """Generate `max_tokens` tokens, draining the current worker at each token count in `moves_at`."""
     options: GenerateOptions = {**SAMPLINGS[sampling], "max_tokens": max_tokens, "timeout_s": 1_800.0}
@@ -79,15 +79,15 @@ async def generate_with_migrations(
                 if has_moved:
                     generation.pauses_s.append(now - last_at)
                 last_at, has_moved = now, False
-                generation.ids.append(event.id)
-                if len(generation.ids) in moves_at:
+                generation.texts.append(event.text)
+                if len(generation.texts) in moves_at:
                     draining.add(asyncio.create_task(client.drain_worker(worker, grace_s=0.0)))
     await asyncio.gather(*draining)
     return generation
 
 
 @asynccontextmanager
-async def cluster(state_memory: str) -> AsyncIterator[tuple[RoostClient, Path]]:
+async def cluster(state_memory: str) -> AsyncIterator[tuple[TextClient, Path]]:
     """Start a coordinator and 2 workers with the model loaded. Yield a client and the log folder."""
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -104,7 +104,7 @@ async def cluster(state_memory: str) -> AsyncIterator[tuple[RoostClient, Path]]:
         local.start_coordinator()
         for worker in WORKERS:
             local.start_worker(worker)
-        client = await stack.enter_async_context(RoostClient(local.address))
+        client = await stack.enter_async_context(TextClient(local.address))
         for worker in WORKERS:
             await client.load_model(MODEL, worker_id=worker)
         yield client, folder
@@ -114,7 +114,7 @@ def pauses_text(pauses_s: list[float]) -> str:
     return f"{statistics.median(pauses_s):.3f} ({min(pauses_s):.3f}-{max(pauses_s):.3f}), {len(pauses_s)} moves"
 
 
-async def measure(sides: tuple[RoostClient, RoostClient], options: argparse.Namespace) -> bool:
+async def measure(sides: tuple[TextClient, TextClient], options: argparse.Namespace) -> bool:
     """Print a row per sampling setting. Return whether all checks passed."""
     is_good = True
     for sampling in SAMPLINGS:

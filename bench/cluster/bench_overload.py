@@ -25,8 +25,9 @@ from typing import Final, NamedTuple
 
 from cluster_under_test import MODES, running_cluster
 
-from roost.client import CallTimedOut, GenerationInterrupted, RoostClient, Token
+from roost.client import CallTimedOut, GenerationInterrupted
 from roost.cluster.errors import RoostError
+from roost.gateway.text_client import TextClient, Token
 from roost.lab.chaos.clients import PROMPT_REJECTION_S
 from roost.lab.chaos.cluster import MODEL, ChaosSetup
 from roost.lab.chaos.core.report import MIN_GOODPUT
@@ -61,7 +62,7 @@ class OverloadTrial(NamedTuple):
 class OverloadCaller:
     """Sends requests, and counts how they end."""
 
-    def __init__(self, client: RoostClient, deadline_s: float | None) -> None:
+    def __init__(self, client: TextClient, deadline_s: float | None) -> None:
         self._client = client
         self._deadline_s = deadline_s
         self.lag_s = 0.0  # the longest that a request was sent late, because this process lacked CPU
@@ -89,7 +90,7 @@ class OverloadCaller:
 async def measure_capacity(setup: ChaosSetup) -> float:
     """Return the tokens per second that the cluster serves to 2 closed-loop callers per slot."""
     begins, rng = time.monotonic() + RAMP_S, random.Random(0)  # must be reproducible
-    async with RoostClient(setup.options.targets) as client:
+    async with TextClient(setup.options.targets) as client:
         caller = OverloadCaller(client, None)
 
         async def keep_sending() -> None:
@@ -103,7 +104,7 @@ async def measure_capacity(setup: ChaosSetup) -> float:
 async def run_trial(setup: ChaosSetup, capacity: float, seed: int, args: argparse.Namespace) -> tuple[OverloadTrial, OverloadCaller]:
     """Offer `args.load` times `capacity` tokens per second. Return the trial's shares, and the caller with its counts."""
     rng, rate = random.Random(seed), args.load * capacity * 2 / (MIN_TOKENS + MAX_TOKENS)  # must be reproducible
-    async with RoostClient(setup.options.targets) as client, asyncio.TaskGroup() as tasks:
+    async with TextClient(setup.options.targets) as client, asyncio.TaskGroup() as tasks:
         caller = OverloadCaller(client, args.deadline)
         at = begins = time.monotonic()
         while (at := at + rng.expovariate(rate)) < begins + args.seconds:

@@ -10,7 +10,7 @@ from typing import Final
 from roost.cli.local.cluster import start
 from roost.cli.local.process_specs import cluster_processes
 from roost.cli.local.processes import local_processes
-from roost.client import RoostClient
+from roost.gateway.text_client import TextClient
 from roost.lab.chaos.cluster import HOST, ChaosSetup, prepare_cluster
 from roost.lab.chaos.core.scenario import ChaosScenario
 from roost.lab.chaos.faults import FaultTarget
@@ -22,13 +22,13 @@ MODES: Final = ("central", "gossip", "hybrid")
 @asynccontextmanager
 async def running_cluster(
     mode: str, workers: int, slots: int, catalogue: str, *, memory: str = "", tenants: str = ""
-) -> AsyncIterator[tuple[ChaosSetup, RoostClient]]:
+) -> AsyncIterator[tuple[ChaosSetup, TextClient]]:
     """Start a cluster with the default policy, and yield its setup and a client. `catalogue` and `tenants` are TOML text."""
     with tempfile.TemporaryDirectory(prefix="roost-bench-") as folder:
         async with (
             prepare_cluster(ChaosScenario("bench", "", mode, (), workers=workers), Path(folder)) as setup,
             local_processes(setup.folder) as processes,
-            RoostClient(setup.options.targets) as client,
+            TextClient(setup.options.targets) as client,
         ):
             models_file, tenants_file = setup.folder / "models.toml", setup.folder / "tenants.toml"
             models_file.write_text(catalogue)

@@ -36,7 +36,7 @@ from scheduler_server import ECHO, MODELS, states
 from roost.service.codec.workers import state_to_wire
 from roost.v1.coordinator_pb2 import ReportLoadRequest
 from roost.v1.scheduler_pb2 import ScheduleRequest, ScheduleStreamRequest
-from roost.v1.worker_pb2 import GenerateResponse, Token
+from roost.v1.worker_pb2 import ForwardResponse, HttpChunk
 
 HERE: Final = Path(__file__).parent
 BUILT: Final = Path(sys.prefix) / "bench"
@@ -69,7 +69,7 @@ def kinds() -> list[RpcCase]:
             "stream", "/roost.v1.Scheduler/ScheduleStream", "pipelined", (128,), [ScheduleStreamRequest(request=each) for each in requests]
         ),
         RpcCase("report", "/roost.v1.Coordinator/ReportLoad", "unary", (128,), reports),
-        RpcCase("tokens", f"/{ECHO}/Embed", "tokens", (8,), [GenerateResponse(token=Token(index=500, id=1, text=" token"))]),
+        RpcCase("tokens", f"/{ECHO}/Embed", "tokens", (8,), [ForwardResponse(http=HttpChunk(body=b" token", tokens=1, stream=True))]),
     ]
 
 

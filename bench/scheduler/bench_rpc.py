@@ -85,7 +85,7 @@ class Caller:
                 path, request_serializer=StreamRequest.SerializeToString, response_deserializer=StreamResponse.FromString
             )
 
-        self.unary = {"echo": unary(f"/{ECHO}/Generate"), "schedule": unary("/roost.v1.Scheduler/Schedule")}
+        self.unary = {"echo": unary(f"/{ECHO}/Complete"), "schedule": unary("/roost.v1.Scheduler/Schedule")}
         self.stream = {"echo": stream(f"/{ECHO}/Chat"), "schedule": stream("/roost.v1.Scheduler/ScheduleStream")}
         self._cpu: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{ECHO}/ListModels")
         self._numbers = iter(range(10**12))

@@ -80,7 +80,7 @@ TOKENS: Final = 1000  # per response, as in cpp/echo.cc
 REPORT_S: Final = 1.0  # same interval as real workers
 # "mtls" requires a certificate, "roles" a certificate with a role, "tokens" a bearer token
 AuthMode = Literal["plain", "tls", "mtls", "roles", "tokens"]
-ECHO: Final = "roost.v1.Inference"  # reuses method names that clients are authorized to call
+ECHO: Final = "roost.api.v1.Inference"  # reuses method names that clients are authorized to call
 
 
 def sample_response(request_id: str) -> Response:
@@ -133,10 +133,10 @@ class Echo:
             request_id = request.request.request_id
             yield StreamResponse(request_id=request_id, response=sample_response(request_id))
 
-    async def tokens(self, request: bytes, context: Context) -> AsyncIterator[worker_pb2.GenerateResponse]:
+    async def tokens(self, request: bytes, context: Context) -> AsyncIterator[worker_pb2.ForwardResponse]:
         """Stream tokens as a worker does, without an engine."""
-        for index in range(TOKENS):
-            yield worker_pb2.GenerateResponse(token=worker_pb2.Token(index=index, id=1, text=" token"))
+        for _ in range(TOKENS):
+            yield worker_pb2.ForwardResponse(http=worker_pb2.HttpChunk(body=b" token", tokens=1, stream=True))
 
     async def cpu(self, request: bytes, context: Context) -> bytes:
         """Return this process's CPU time in nanoseconds."""
@@ -144,7 +144,7 @@ class Echo:
 
     def add(self, server: grpc.aio.Server) -> None:
         handlers: dict[str, Handler] = {}
-        handlers["Generate"] = grpc.unary_unary_rpc_method_handler(self.echo, Request.FromString, _bytes_of)
+        handlers["Complete"] = grpc.unary_unary_rpc_method_handler(self.echo, Request.FromString, _bytes_of)
         handlers["Chat"] = grpc.stream_stream_rpc_method_handler(self.echo_stream, StreamRequest.FromString, _bytes_of)
         handlers["Embed"] = grpc.unary_stream_rpc_method_handler(self.tokens, None, _bytes_of)
         handlers["ListModels"] = grpc.unary_unary_rpc_method_handler(self.cpu)

@@ -10,9 +10,11 @@ from contextlib import contextmanager, suppress
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
 
-from roost.client import Completed, Resumed, ResumePolicy, RoostClient, Scheduled, Token
 from roost.cluster.errors import InvalidField
 from roost.flow.config import MIN_SILENCE_S, REACH_TIMEOUT_S
+from roost.flow.stream_events import Completed, Resumed, ResumePolicy
+from roost.gateway.router.messages import Scheduled
+from roost.gateway.text_client import TextClient, Token
 
 pytestmark = pytest.mark.slow
 HOG_S = 8
@@ -58,13 +60,13 @@ async def events_of(client, on_first_token=lambda: None, **options):
 
 @pytest.mark.parametrize("resume", [ResumePolicy.FAST, ResumePolicy.NEVER])
 async def test_a_stream_stays_on_the_only_worker_through_a_pause(cluster, resume):
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         events = await events_of(client, lambda: pause(cluster.workers["worker-1"], PAUSE_S), resume=resume)
     assert [event.attempt for event in events if isinstance(event, Scheduled)] == [1]
 
 
 async def test_a_worker_too_slow_for_the_handshake_costs_no_attempt(cluster):
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         async for event in client.generate("slow", "Once", max_tokens=2, max_attempts=1):
             if isinstance(event, Scheduled):
                 pause(cluster.workers["worker-1"], REACH_TIMEOUT_S + 1.5)
@@ -77,7 +79,7 @@ async def test_an_invalid_request_is_rejected_as_invalid_by_a_paused_worker(clus
             if isinstance(event, Scheduled) and event.attempt == 1:
                 pause(cluster.workers["worker-1"], REACH_TIMEOUT_S + 0.5)
 
-    async with RoostClient(cluster.address) as client:
+    async with TextClient(cluster.address) as client:
         with pytest.raises(InvalidField) as caught:
             await generate()
     assert caught.value.field == "prompt"
@@ -94,7 +96,7 @@ async def test_a_stream_on_a_frozen_worker_fails_over_to_a_worker_that_joins_lat
         await asyncio.sleep(PAUSE_S)
         await asyncio.to_thread(cluster.start_worker, "worker-2")
 
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         events = await events_of(client, freeze)
         await joining[0]
     assert [(event.from_worker, event.to_worker) for event in events if isinstance(event, Resumed)] == [("worker-1", "worker-2")]
@@ -141,7 +143,7 @@ async def test_beside_cpu_hogs_valid_requests_complete_and_invalid_ones_are_reje
     for pid in workers:
         os.setpriority(os.PRIO_PROCESS, pid, 19)  # each hog then outweighs a worker 68 times
     with cpu_hogs([*workers, cluster.coordinator.pid], 8):
-        async with RoostClient(cluster.address) as client:
+        async with TextClient(cluster.address) as client:
             prompts = ["Once upon a time"] * 4 + ["word " * 100_000]
             calls = (client.generate_text("slow", prompt, max_tokens=8, silence_s=MIN_SILENCE_S) for prompt in prompts)
             *valid, invalid = await asyncio.gather(*calls, return_exceptions=True)

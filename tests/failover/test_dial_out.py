@@ -16,9 +16,9 @@ from hang_timeout import HANG_TIMEOUT_S
 from secured_cluster import Cluster, wait_until
 from unique_ports import free_port
 
-from roost.client import RoostClient
 from roost.client.transport import worker_channels
 from roost.cluster.errors import NotAllowed
+from roost.gateway.text_client import TextClient
 from roost.service.errors import from_rpc_error
 from roost.service.rpc.channels import open_channel
 from roost.service.rpc.dial_out import PREFIX, dial
@@ -132,7 +132,7 @@ async def test_callers_without_a_port_go_through_the_coordinator(site):
     site.worker("home")
     site.await_reach("home", "relay")
     assert site.chat() == "home"
-    async with RoostClient(site.address(), tls=site.tls()) as client:
+    async with TextClient(site.address(), tls=site.tls()) as client:
         answers = await asyncio.gather(*(client.generate_text("small", "word " * 20_000, max_tokens=3) for _ in range(4)))
         assert all(each.text for each in answers)
         await client.expire_model("small", keep_s=60)
@@ -229,7 +229,7 @@ async def test_a_port_that_opens_later_is_used(site, monkeypatch):
     monkeypatch.setattr(worker_channels, "RECHECK_S", 0.05)
     site.coordinator()
     site.worker("home", port=(port := free_port()))
-    async with RoostClient(site.address(), tls=site.tls()) as client:
+    async with TextClient(site.address(), tls=site.tls()) as client:
         await client.generate_text("small", "Hi", max_tokens=1)
         is_direct = asyncio.Event()
         client.worker_channels.on_probe = lambda result: result.reach or is_direct.set()

@@ -15,7 +15,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 from unique_ports import free_port
 
-from roost.client import Generation, RoostClient
+from roost.gateway.text_client import Generation, TextClient
 
 pytestmark = pytest.mark.slow
 MODELS = 12
@@ -84,14 +84,14 @@ def cluster(plane: str, folder: Path, files: dict[str, str]) -> Iterator[str]:
         made.stop()
 
 
-async def live(client: RoostClient, count: int) -> None:
+async def live(client: TextClient, count: int) -> None:
     async with asyncio.timeout(HANG_TIMEOUT_S), contextlib.aclosing(client.watch(0.05)) as states:
         async for state in states:
             if state.active_workers == count:
                 return
 
 
-async def await_failure_report(client: RoostClient, model: str) -> None:
+async def await_failure_report(client: TextClient, model: str) -> None:
     """Wait until the scheduler knows that the model fails on a worker. Workers report at most 20 times a second."""
     async with asyncio.timeout(HANG_TIMEOUT_S), contextlib.aclosing(client.watch(0.05)) as states:
         async for _ in states:
@@ -106,7 +106,7 @@ async def test_a_worker_that_cannot_load_is_tried_once_per_model_is_reported_and
     dead, alive = free_port(), free_port()
     files = {"broken": catalogue(tmp_path / "broken.toml", dead), "fine": catalogue(tmp_path / "fine.toml", alive)}
     with completions(alive), cluster(plane, tmp_path, files) as target:
-        async with RoostClient(target) as client:
+        async with TextClient(target) as client:
             await live(client, 2)
             made: list[list[Generation]] = []
             took_s = []

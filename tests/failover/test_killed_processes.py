@@ -7,8 +7,9 @@ import grpc
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, liveness
+from one_call import forward_request
 
-from roost.v1 import scheduler_pb2, worker_pb2
+from roost.v1 import scheduler_pb2
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +53,7 @@ def test_workers_keep_serving_while_the_coordinator_is_away(cluster: LocalCluste
     decision, _ = cluster.generate("sim-a")
     cluster.kill("coordinator")
     with cluster.worker(decision.worker_id) as stub:
-        *_, last = stub.Generate(worker_pb2.GenerateRequest(model="sim-a", prompt="still there?", max_tokens=3), timeout=HANG_TIMEOUT_S)
+        *_, last = stub.Forward(forward_request(model="sim-a", prompt="still there?", max_tokens=3), timeout=HANG_TIMEOUT_S)
     assert last.completion.usage.completion_tokens == 3
 
 

@@ -9,8 +9,8 @@ import pytest
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 
-from roost.client import RoostClient
 from roost.cluster.errors import DeadlineImpossible, RoostError
+from roost.gateway.text_client import TextClient
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +38,7 @@ async def test_a_coordinator_restart_fails_no_request_that_has_enough_time(
     responses: Counter[str] = Counter()
     progress, is_enough = asyncio.Condition(), asyncio.Event()
 
-    async def send(client: RoostClient, model: str) -> None:
+    async def send(client: TextClient, model: str) -> None:
         while not is_enough.is_set():
             await client.generate_text(model, "Once", max_tokens=2, timeout_s=20.0)  # an error ends the test
             async with progress:
@@ -54,7 +54,7 @@ async def test_a_coordinator_restart_fails_no_request_that_has_enough_time(
                 await progress.wait_for(lambda: responses.total() >= wanted)  # noqa: B023  # it is waited for in this turn
         is_enough.set()
 
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S), asyncio.TaskGroup() as callers:
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S), asyncio.TaskGroup() as callers:
         for number in range(CALLERS):
             callers.create_task(send(client, f"sim-{'abc'[number % 3]}"))
         callers.create_task(kill_and_restart())
@@ -68,7 +68,7 @@ async def test_requests_that_cannot_start_in_time_are_rejected_immediately_and_t
     path.write_text(SLOW)
     cluster = started(make_cluster(models_file=path, policy="expected-wait"), "--slots", "1", "--memory", "1GB")
     ended: Counter[str] = Counter()
-    async with RoostClient(cluster.address) as client:
+    async with TextClient(cluster.address) as client:
         for _ in range(6):  # how long it takes is measured then, by both sides
             await asyncio.gather(*(client.generate_text("slow", "Once", max_tokens=40) for _ in range(2)))
 

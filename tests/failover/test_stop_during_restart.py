@@ -5,9 +5,9 @@ import signal
 
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import forward_request
 
 from roost.client import RoostClient
-from roost.v1 import worker_pb2
 
 pytestmark = pytest.mark.slow
 ENDLESS = '[models.m]\nengine = "simulated"\nsource = "published"\nsize = "100MB"\noptions = { time_scale = 1000.0 }\n'
@@ -20,7 +20,7 @@ async def test_a_signal_during_the_drain_ends_the_worker(make_cluster, tmp_path)
     cluster.start_workers("worker-1", "worker-2")
     cluster.await_live(2)
     with cluster.worker("worker-1") as stub:
-        call = stub.Generate(worker_pb2.GenerateRequest(model="m", prompt="Once", max_tokens=1000))  # without an id, it cannot migrate
+        call = stub.Forward(forward_request(model="m", prompt="Once", max_tokens=1000))  # without an id, it cannot migrate
         next(call)
         async with RoostClient(cluster.address) as client:
             await client.drain_worker("worker-1", grace_s=0.1, restart=True)

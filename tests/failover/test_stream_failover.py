@@ -13,9 +13,10 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 from tiny_gguf import write_tiny_gguf
 
-from roost.client import Completed, Exactness, Resumed, ResumePolicy, RoostClient, Scheduled, Token
-from roost.client.requests import GenerateOptions
 from roost.flow.config import SILENCE_S
+from roost.flow.stream_events import Completed, Exactness, Resumed, ResumePolicy
+from roost.gateway.router.messages import Scheduled
+from roost.gateway.text_client import GenerateOptions, TextClient, Token
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +64,7 @@ class Callers:
     Holds all generations so far, their token count, the workers that are streaming now, and the workers that streams have left.
     """
 
-    client: RoostClient
+    client: TextClient
     streams: list[ReceivedStream] = field(default_factory=list)
     tokens: int = 0
     streaming: dict[int, str] = field(default_factory=dict)
@@ -142,7 +143,7 @@ class Callers:
 
 async def killed_under_load(cluster: LocalCluster, kills: int) -> list[ReceivedStream]:
     """Kill and restart one worker after another while all of them are streaming."""
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         callers = Callers(client)
         undisturbed = {number: await callers.stream(number) for number in range(CALLERS)}
 
@@ -196,7 +197,7 @@ async def test_workers_that_are_killed_under_load_cost_no_caller_a_token(cluster
 
 @pytest.mark.sweep(1)
 async def test_a_terminated_worker_migrates_its_streams_and_exits_cleanly(cluster: LocalCluster) -> None:
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         callers = Callers(client)
         undisturbed = {number: await callers.stream(number) for number in range(CALLERS)}
         codes = []
@@ -217,7 +218,7 @@ async def test_a_terminated_worker_migrates_its_streams_and_exits_cleanly(cluste
 
 @pytest.mark.sweep(1)
 async def test_a_drained_worker_migrates_its_streams_after_its_grace_period(cluster: LocalCluster) -> None:
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         callers = Callers(client)
         undisturbed = {number: await callers.stream(number) for number in range(CALLERS)}
 
@@ -235,7 +236,7 @@ async def test_a_drained_worker_migrates_its_streams_after_its_grace_period(clus
 @pytest.mark.sweep(1)
 async def test_workers_that_are_killed_while_streams_move_between_them_cost_no_caller_a_token(cluster: LocalCluster) -> None:
     """First the migration's source is killed, then a worker that has just resumed a stream."""
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         callers = Callers(client)
         undisturbed = {number: await callers.stream(number) for number in range(CALLERS)}
 
@@ -261,7 +262,7 @@ async def test_workers_that_are_killed_while_streams_move_between_them_cost_no_c
 async def test_a_rolling_restart_takes_one_worker_after_another_and_no_stream_notices(cluster: LocalCluster) -> None:
     numbers = {name: process.pid for name, process in cluster.workers.items()}
     epochs = {worker.report.node_id: worker.report.epoch for worker in cluster.state().workers}
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         callers = Callers(client)
         undisturbed = {number: await callers.stream(number) for number in range(CALLERS)}
 
@@ -283,7 +284,7 @@ async def test_a_rolling_restart_takes_one_worker_after_another_and_no_stream_no
 
 @pytest.mark.sweep(1)
 async def test_the_streams_of_a_frozen_worker_resume_elsewhere(cluster: LocalCluster) -> None:
-    async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
+    async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         callers = Callers(client)
         undisturbed = {number: await callers.stream(number) for number in range(CALLERS)}
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import grpc
 
-from roost.v1 import inference_pb2, inference_pb2_grpc
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 
 STOP = Path("/tmp/stop")  # noqa: S108 - in the pod
 SHORT_TOKENS = 10
@@ -56,10 +56,10 @@ def grpc_client(host, certificates):
         channel = grpc.insecure_channel(f"{host}:9080", options)
 
     def send(tokens):
-        request = inference_pb2.InferenceGenerateRequest(model="tiny", prompt="x", options={"max_tokens": tokens, "seed": 1})
-        for response in inference_pb2_grpc.InferenceStub(channel).Generate(request, timeout=TIMEOUT_S):
-            if response.event.token.text:
-                yield response.event.token.text
+        request = inference_pb2.CompleteRequest(model="tiny", prompt="x", sampling={"max_tokens": tokens, "seed": 1})
+        for response in inference_pb2_grpc.InferenceStub(channel).StreamComplete(request, timeout=TIMEOUT_S):
+            if response.delta.content:
+                yield response.delta.content
 
     return send
 

@@ -14,13 +14,12 @@ from managed_cluster import SIMULATED, managed_cluster
 from tiny_adapters import write_adapters
 from tiny_gguf import write_tiny_gguf
 
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.client import Client
 from roost.cluster.errors import NotAllowed, NotIdentified, QuotaExceeded
 from roost.v1 import (
     endpoint_picking_pb2,
     endpoint_picking_pb2_grpc,
-    inference_pb2,
-    inference_pb2_grpc,
     open_inference_pb2,
     open_inference_pb2_grpc,
     worker_pb2,
@@ -153,9 +152,7 @@ def test_a_limited_key_reaches_only_its_model_over_grpc(cluster):
         text = {"name": "text_input", "datatype": "BYTES", "shape": [1], "contents": {"bytes_contents": [b"a"]}}
         for model, expected in (("mine-alias", True), *((each, grpc.StatusCode.PERMISSION_DENIED) for each in FORBIDDEN)):
             assert (
-                outcome(
-                    stub.Generate(inference_pb2.InferenceGenerateRequest(model=model, prompt="a", options={"max_tokens": 1}), **options)
-                )
+                outcome(stub.StreamComplete(inference_pb2.CompleteRequest(model=model, prompt="a", sampling={"max_tokens": 1}), **options))
                 == expected
             )
             assert outcome(stub.Embed.future(inference_pb2.EmbedRequest(model=model, inputs=["a"]), **options).result) == expected
@@ -163,11 +160,11 @@ def test_a_limited_key_reaches_only_its_model_over_grpc(cluster):
                 outcome(triton.ModelInfer.future(open_inference_pb2.ModelInferRequest(model_name=model, inputs=[text]), **options).result)
                 == expected
             )
-        assert {each.model.name for each in stub.ListModels(inference_pb2.InferenceListModelsRequest(), **options).models} == {
+        assert {each.name for each in stub.ListModels(inference_pb2.ListModelsRequest(), **options).models} == {
             "mine",
             "own",
         }
-        assert outcome(stub.Generate(inference_pb2.InferenceGenerateRequest(model="mine", prompt="a"))) == grpc.StatusCode.UNAUTHENTICATED
+        assert outcome(stub.StreamComplete(inference_pb2.CompleteRequest(model="mine", prompt="a"))) == grpc.StatusCode.UNAUTHENTICATED
         head = endpoint_picking_pb2.ProcessingRequest(request_headers={"end_of_stream": True})
         [picked] = endpoint_picking_pb2_grpc.ExternalProcessorStub(channel).Process(iter([head]), **options)
         assert picked.immediate_response.status.code == 403
@@ -190,8 +187,8 @@ def test_a_revoked_key_stops_on_every_gateway_and_its_streams_end(cluster):
         httpx.stream("POST", url, json=body, headers={"authorization": authorization}, **options) as response,
         grpc.insecure_channel(f"127.0.0.1:{cluster.gateways[1].port}") as channel,
     ):
-        request = inference_pb2.InferenceGenerateRequest(model="endless", prompt="x", options={"max_tokens": 900_000})
-        events = inference_pb2_grpc.InferenceStub(channel).Generate(
+        request = inference_pb2.CompleteRequest(model="endless", prompt="x", sampling={"max_tokens": 900_000})
+        events = inference_pb2_grpc.InferenceStub(channel).StreamComplete(
             request, metadata=[("authorization", authorization)], timeout=HANG_TIMEOUT_S
         )
         next(events)

@@ -23,7 +23,7 @@ PLAIN = json.dumps({"model": "m", "input": "the same text"}).encode()
 
 def vector_on(processes: LocalCluster, worker):
     """Return the start of an embedding straight from one worker, or None if that refuses."""
-    envelope, headers = worker_pb2.GenerateRequest(model="m"), ["content-type", "application/json"]
+    envelope, headers = worker_pb2.RequestEnvelope(model="m"), ["content-type", "application/json"]
     request = worker_pb2.ForwardRequest(envelope=envelope, method="POST", path="/v1/embeddings", headers=headers, body=PLAIN)
     with processes.worker(worker) as stub, suppress(grpc.RpcError):
         body = b"".join(event.http.body for event in stub.Forward(request, timeout=HANG_TIMEOUT_S))

@@ -10,9 +10,9 @@ from foreground import eventually
 from hang_timeout import HANG_TIMEOUT_S
 from managed_cluster import managed_cluster
 
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token
-from roost.v1 import inference_pb2, inference_pb2_grpc
 
 pytestmark = [pytest.mark.slow, NEEDS_OPENSSL]
 SLOW = {"engine": "simulated", "source": "published", "size": "10MB", "options": {"profile": "small-l40s"}}
@@ -86,8 +86,10 @@ def workers(cluster):
 
 def test_a_grpc_call_is_cancelled(cluster):
     with grpc.insecure_channel(f"127.0.0.1:{cluster.far.port}") as channel:
-        request = inference_pb2.InferenceGenerateRequest(model="slow", prompt="hi", options={"max_tokens": 100_000})
-        call = inference_pb2_grpc.InferenceStub(channel).Generate(request, metadata=[("authorization", f"Bearer {cluster.keys['ada']}")])
+        request = inference_pb2.CompleteRequest(model="slow", prompt="hi", sampling={"max_tokens": 100_000})
+        call = inference_pb2_grpc.InferenceStub(channel).StreamComplete(
+            request, metadata=[("authorization", f"Bearer {cluster.keys['ada']}")]
+        )
         [row] = eventually(lambda: running(cluster, cluster.keys["ada"]))
         cluster.roost("cancel", row["request_id"])
         with pytest.raises(grpc.RpcError, match="by an operator") as raised:

@@ -23,8 +23,8 @@ from managed_cluster import SIMULATED, managed_cluster
 from scripted_server import ScriptedServer, scripted_server
 from tiny_gguf import write_tiny_gguf
 
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.sim.traces import read_trace
-from roost.v1 import inference_pb2, inference_pb2_grpc
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("usage")]
 MESSAGES = [{"role": "user", "content": "hello there"}]
@@ -73,9 +73,9 @@ def counts_in(response):
 
 def over_grpc(gateway, key, model):
     with grpc.insecure_channel(f"127.0.0.1:{gateway.port}") as channel:
-        request = inference_pb2.InferenceGenerateRequest(model=model, prompt="hello there", options={"max_tokens": 5})
-        *_, last = inference_pb2_grpc.InferenceStub(channel).Generate(request, metadata=[("authorization", f"Bearer {key}")])
-    return last.event.completion.usage.prompt_tokens, last.event.completion.usage.completion_tokens
+        request = inference_pb2.CompleteRequest(model=model, prompt="hello there", sampling={"max_tokens": 5})
+        *_, last = inference_pb2_grpc.InferenceStub(channel).StreamComplete(request, metadata=[("authorization", f"Bearer {key}")])
+    return last.finished.usage.prompt_tokens, last.finished.usage.completion_tokens
 
 
 @needs_xllamacpp

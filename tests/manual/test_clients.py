@@ -14,8 +14,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, await_port, clean_environment
 from unique_ports import free_port
 
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.client import Client
-from roost.v1 import inference_pb2, inference_pb2_grpc
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("clients")]
 MODELS = """
@@ -106,11 +106,9 @@ def test_envoy_proxies_http_and_grpc(workspace: Workspace) -> None:
         envoy = subprocess.Popen(command, cwd=workspace.folder, stdout=log, stderr=log)
     try:
         with grpc.insecure_channel(f"127.0.0.1:{workspace.envoy_port}", options=[("grpc.max_reconnect_backoff_ms", 200)]) as channel:
-            request = inference_pb2.InferenceGenerateRequest(
-                model="smollm2-135m-instruct", prompt="x", options=inference_pb2.TextOptions(max_tokens=4)
-            )
-            responses = inference_pb2_grpc.InferenceStub(channel).Generate(request, timeout=HANG_TIMEOUT_S, wait_for_ready=True)
-            assert SIMULATED_MARKER in "".join(response.event.token.text for response in responses)
+            request = inference_pb2.CompleteRequest(model="smollm2-135m-instruct", prompt="x", sampling={"max_tokens": 4})
+            responses = inference_pb2_grpc.InferenceStub(channel).StreamComplete(request, timeout=HANG_TIMEOUT_S, wait_for_ready=True)
+            assert SIMULATED_MARKER in "".join(response.delta.content for response in responses)
         with openai.OpenAI(base_url=f"http://127.0.0.1:{workspace.envoy_port}/v1", api_key="any", max_retries=10) as client:
             assert [model.id for model in client.models.list()] == ["smollm2-135m-instruct"]
     finally:

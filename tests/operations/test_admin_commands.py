@@ -13,6 +13,7 @@ import pytest
 from fork_server import run
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, State, clean_environment
+from one_call import forward_request
 
 from roost.v1 import worker_pb2
 
@@ -103,13 +104,13 @@ def test_unpinning_keeps_the_model_and_makes_it_evictable(cluster: LocalCluster)
 def streaming(cluster: LocalCluster, model: str) -> Iterator[grpc.Call]:
     """Keep a generation streaming in process, because `roost generate` would retry after a machine stall."""
 
-    def read(words: Iterator[worker_pb2.GenerateResponse]) -> None:
+    def read(words: Iterator[worker_pb2.ForwardResponse]) -> None:
         with contextlib.suppress(grpc.RpcError):
             deque(words, maxlen=0)
 
-    request = worker_pb2.GenerateRequest(model=model, prompt="Once", max_tokens=2000)
+    request = forward_request(model=model, prompt="Once", max_tokens=2000)
     with cluster.worker("worker-1") as worker, ThreadPoolExecutor(1) as reader:
-        call = worker.Generate(request, timeout=HANG_TIMEOUT_S)
+        call = worker.Forward(request, timeout=HANG_TIMEOUT_S)
         try:
             next(call)
             reader.submit(read, call)  # a client that does not read loses its slot

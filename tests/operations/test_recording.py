@@ -9,7 +9,7 @@ import pytest
 from fork_server import run
 from local_cluster import LocalCluster, clean_environment
 
-from roost.client.client import RoostClient
+from roost.gateway.text_client import TextClient
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +46,7 @@ def roost(*arguments: str) -> tuple[int, str, str]:
 
 
 async def send_requests(cluster: LocalCluster, count: int) -> None:
-    async with RoostClient(cluster.address) as client:
+    async with TextClient(cluster.address) as client:
         names = [MODELS[number * number % len(MODELS)] for number in range(count)]
         requests = (
             client.generate_text(name, "Once", max_tokens=1, request_id=f"r{number}", priority=number % 10)

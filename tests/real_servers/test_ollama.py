@@ -9,6 +9,7 @@ import pytest
 from example_cluster import ONE_AT_A_TIME, WORKER, example, example_cluster, needs, ok
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import create_in_ollama, descendants, eventually, ollama, pss_bytes
+from one_call import forward_request
 from tiny_encoders import WIDTH, write_tiny_bert
 from tiny_gguf import write_tiny_gguf
 
@@ -106,7 +107,7 @@ class TestOneWorker:
     )
     def test_a_long_prompt_is_rejected_over_grpc(self, roost, fields):
         with roost.cluster.worker(WORKER) as stub, pytest.raises(grpc.RpcError) as raised:
-            list(stub.Generate(worker_pb2.GenerateRequest(**{"model": "chat", "max_tokens": 2, **fields}), timeout=HANG_TIMEOUT_S))
+            list(stub.Forward(forward_request(**{"model": "chat", "max_tokens": 2, **fields}), timeout=HANG_TIMEOUT_S))
         assert raised.value.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert str(CONTEXT) in raised.value.details()
 

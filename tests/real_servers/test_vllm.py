@@ -137,7 +137,7 @@ def test_tokens_are_counted_as_a_chat_counts_them_and_beyond_the_context(roost):
 def test_tenants_share_no_prefix_cache_and_hits_are_reported(roost):
     def cached_tokens(tenant, path, **fields):
         body = json.dumps({"model": "smol", "max_tokens": 1, **fields}).encode()
-        envelope = worker_pb2.GenerateRequest(model="smol", tenant=tenant)
+        envelope = worker_pb2.RequestEnvelope(model="smol", tenant=tenant)
         request = worker_pb2.ForwardRequest(
             envelope=envelope, method="POST", path=path, headers=["content-type", "application/json"], body=body
         )

@@ -57,7 +57,7 @@ def roost(server_environment, tmp_path_factory):
 def complete(roost, model, prompt=LONG, tenant=""):
     """Return the text, and the share of the prompt that was cached."""
     body = json.dumps({"model": model, "prompt": prompt, "max_tokens": 12, "temperature": 0}).encode()
-    envelope = worker_pb2.GenerateRequest(model=model, tenant=tenant)
+    envelope = worker_pb2.RequestEnvelope(model=model, tenant=tenant)
     headers = ["content-type", "application/json"]
     request = worker_pb2.ForwardRequest(envelope=envelope, method="POST", path="/v1/completions", headers=headers, body=body)
     with roost.cluster.worker(WORKER) as stub:

@@ -10,10 +10,9 @@ from pathlib import Path
 import pytest
 from example_cluster import ONE_AT_A_TIME, needs
 from gpu_worker import gpu_worker
+from one_call import Token, run_on, text_request
 from stand_in_gpus import MB, StandInGpus
 from tiny_gguf import write_tiny_gguf
-
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 DRIVER = Path(f"/usr/share/vulkan/icd.d/lvp_icd.{platform.machine()}.json")
 pytestmark = [
@@ -31,8 +30,8 @@ async def test_the_preset_answers_from_a_moe_model_with_experts_in_ram_and_withi
     path = write_tiny_gguf(tmp_path / "m.gguf", experts=64, blocks=8, trained=4096, only_words=True)
     entry = f'[models.m]\npreset = "llama.cpp"\nsource = "path:{path}"\nargs = ["--verbosity", "4"]'
     async with gpu_worker(tmp_path, entry) as running:
-        events = running.runtime.generate(GenerationRequest(model="m", prompt="ba be bi bo " * 16, max_tokens=4))
-        assert [event.text async for event in events if isinstance(event, NumberedToken)]
+        events = run_on(running.runtime, text_request(model="m", prompt="ba be bi bo " * 16, max_tokens=4))
+        assert [event.text async for event in events if isinstance(event, Token)]
         spec, output = running.runtime.core.catalogue.get("m"), "\n".join(running.runtime.host.logs.get("m").of_last_run())
     taken = {kind: float(size) * 2**20 for kind, size in re.findall(r"Vulkan0 +(model|KV|compute) buffer size = +([\d.]+) MiB", output)}
     assert taken.keys() == {"model", "KV", "compute"}, output

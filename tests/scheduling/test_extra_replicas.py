@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from local_cluster import LocalCluster, State
 
-from roost.client import RoostClient
+from roost.gateway.text_client import TextClient
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,7 @@ async def test_a_spare_replica_is_evicted_before_a_less_recently_used_only_repli
         cluster.start_coordinator()
         cluster.start_workers("w1", "w2")
         cluster.await_live(2)
-        async with RoostClient(cluster.address) as client:
+        async with TextClient(cluster.address) as client:
             for node_id, model in (("w1", "a"), ("w2", "b"), ("w1", "c"), ("w2", "c")):
                 await client.load_model(model, worker_id=node_id)
             cluster.await_state(lambda state: held(state) == {"w1": "ac", "w2": "bc"})

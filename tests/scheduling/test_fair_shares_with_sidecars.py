@@ -10,9 +10,11 @@ from hang_timeout import HANG_TIMEOUT_S
 from secured_cluster import Cluster, wait_until
 from unique_ports import free_port
 
-from roost.client import Accepted, NoWorkerTookIt, RoostClient, Token
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
+from roost.client import NoWorkerTookIt
+from roost.flow.stream_events import Accepted
+from roost.gateway.text_client import TextClient, Token
 from roost.service.rpc.channels import open_channel
-from roost.v1 import inference_pb2, inference_pb2_grpc
 
 pytestmark = [pytest.mark.slow, NEEDS_OPENSSL]
 QUEUE = 6
@@ -54,17 +56,17 @@ async def test_a_flood_that_fills_the_queue_neither_locks_out_nor_delays_another
             rejected.put_nowait(number)
 
     async def quiet(stub):
-        options = inference_pb2.TextOptions(max_tokens=ENDLESS)
+        sampling = inference_pb2.Sampling(max_tokens=ENDLESS)
         has_started = False
-        async for response in stub.Generate(inference_pb2.InferenceGenerateRequest(model="small", prompt="Hello", options=options)):
-            if response.event.HasField("token") and not has_started:
+        async for response in stub.StreamComplete(inference_pb2.CompleteRequest(model="small", prompt="Hello", sampling=sampling)):
+            if response.HasField("delta") and not has_started:
                 has_started = True
                 started.put_nowait(("research", asyncio.current_task()))
 
     gateway_tls = replace(cluster.tls(user="rita"), certificate=None, key=None)
     async with (
         asyncio.timeout(HANG_TIMEOUT_S),
-        RoostClient(cluster.address(), tls=cluster.tls(user="sam")) as client,
+        TextClient(cluster.address(), tls=cluster.tls(user="sam")) as client,
         open_channel(cluster.address("gateway"), tls=gateway_tls) as channel,
         asyncio.TaskGroup() as group,
     ):

@@ -8,8 +8,8 @@ import pytest
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, State
 
-from roost.client import Resumed, RoostClient, Token
-from roost.client.results import Generation
+from roost.flow.stream_events import Resumed
+from roost.gateway.text_client import Generation, TextClient, Token
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +42,7 @@ def start(cluster: LocalCluster, sizes: Mapping[str, str], *, tier: str, workers
 
 async def at_once(cluster: LocalCluster, models: Sequence[str]) -> list[Generation]:
     """Send all requests at once. Return every response, or raise the first rejection."""
-    async with RoostClient(cluster.address) as client:
+    async with TextClient(cluster.address) as client:
         return await asyncio.gather(*(client.generate_text(name, "Once", max_tokens=1) for name in models))
 
 
@@ -78,7 +78,7 @@ async def test_fifty_absent_models_in_memory_for_eight_share_loads_and_none_is_r
 async def test_the_highest_priority_bypasses_a_queue_of_the_lowest_which_is_still_served(cluster: LocalCluster) -> None:
     start(cluster, {"sim-a": "8000MB"}, tier="published-serverlessllm-h100", workers=1, memory="9GB", slots=2)
     await at_once(cluster, ["sim-a"])
-    async with RoostClient(cluster.address) as client, asyncio.TaskGroup() as tasks:
+    async with TextClient(cluster.address) as client, asyncio.TaskGroup() as tasks:
         ended: list[int] = []
         is_flowing = asyncio.Event()
 
@@ -107,7 +107,7 @@ async def test_a_model_that_fits_nowhere_moves_two_streams_onto_one_worker_witho
     moved: list[str] = []
     big_is_served = asyncio.Event()
 
-    async def read_stream(client: RoostClient, model: str) -> None:
+    async def read_stream(client: TextClient, model: str) -> None:
         """Read until the big model has responded, one of the 2 streams has migrated, and a few more tokens have arrived."""
         tokens = 0
         more = 100
@@ -123,7 +123,7 @@ async def test_a_model_that_fits_nowhere_moves_two_streams_onto_one_worker_witho
                 moved.append(model)
         raise AssertionError(f"{model} ended after {tokens} tokens: big model served: {big_is_served.is_set()}, moved: {moved}")
 
-    async with RoostClient(cluster.address) as client, asyncio.TaskGroup() as tasks:
+    async with TextClient(cluster.address) as client, asyncio.TaskGroup() as tasks:
         for worker_id, model in (("worker-0", "left"), ("worker-1", "right")):
             await client.load_model(model, worker_id=worker_id)
             tasks.create_task(read_stream(client, model))

@@ -14,8 +14,10 @@ from certificates import NEEDS_OPENSSL, identity_certificate
 from hang_timeout import HANG_TIMEOUT_S
 from secured_cluster import Cluster, wait_until
 
-from roost.client import GenerationInterrupted, Resumed, RoostClient, Token
+from roost.client import GenerationInterrupted
 from roost.cluster.errors import NotAllowed, NotIdentified
+from roost.flow.stream_events import Resumed
+from roost.gateway.text_client import TextClient, Token
 from roost.service.auth.tokens import new_token
 from roost.service.config_reload import RELOAD_INTERVAL_S
 from roost.service.rpc.channels import open_channel
@@ -58,7 +60,7 @@ async def test_an_operator_loads_unloads_and_explains_through_a_gateway_and_a_cl
     for method, request in (("RepositoryModelLoad", load), ("RepositoryModelUnload", unload)):
         assert await call_gateway(cluster, method, request, "rita") is grpc.StatusCode.PERMISSION_DENIED
         assert await call_gateway(cluster, method, request, "ada") is grpc.StatusCode.OK
-    async with RoostClient(cluster.address(), tls=cluster.tls()) as client:
+    async with TextClient(cluster.address(), tls=cluster.tls()) as client:
         await client.generate_text("small", "Hello", max_tokens=1, request_id="explained")
     for user, status in (("rita", 403), ("ada", 200)):
         with cluster.get("gateway", "/console/explain?request_id=explained", user) as response:
@@ -73,7 +75,7 @@ async def test_an_operator_loads_unloads_and_explains_through_a_gateway_and_a_cl
 
 async def test_only_a_gateway_acts_for_an_operator_and_only_in_the_listed_calls(cluster):
     for certificate, operator in (("client", "ada"), ("worker", "ada"), ("gateway", "")):
-        async with RoostClient(cluster.address(), tls=cluster.tls(certificate)) as client:
+        async with TextClient(cluster.address(), tls=cluster.tls(certificate)) as client:
             with pytest.raises(NotAllowed):
                 await client.load_model("small", on_behalf_of=operator)
     async with open_channel(cluster.address(), tls=cluster.tls("gateway")) as channel:
@@ -123,7 +125,7 @@ def test_an_open_console_ends_when_its_token_is_revoked(cluster):
 
 async def test_a_generation_and_a_watch_end_when_their_token_is_revoked(cluster):
     async with (
-        RoostClient(cluster.address(), tls=cluster.tls(user="sam")) as client,
+        TextClient(cluster.address(), tls=cluster.tls(user="sam")) as client,
         asyncio.timeout(HANG_TIMEOUT_S),
         aclosing(client.watch()) as states,
         aclosing(client.generate("small", "Hello", max_tokens=50_000)) as events,
@@ -152,7 +154,7 @@ async def test_idle_schedule_and_report_streams_end_when_their_token_is_revoked(
 
 async def test_a_generation_resumes_with_the_new_token_after_a_rotation(cluster):
     async with (
-        RoostClient(cluster.address(), tls=cluster.tls(user="sam")) as client,
+        TextClient(cluster.address(), tls=cluster.tls(user="sam")) as client,
         asyncio.timeout(HANG_TIMEOUT_S),
         aclosing(client.generate("small", "Hello", max_tokens=50_000)) as events,
     ):

@@ -26,12 +26,13 @@ from roost.cli.certificates import CertificateSubject, make_authority, revoke, s
 from roost.cli.enrolment.joined_machine import NODE_FILE
 from roost.cli.enrolment.services import joined_machine_processes
 from roost.cli.enrolment.state import JoinedMachineConfig, StateFolder
-from roost.client import Resumed, RoostClient
 from roost.client.transport import revoked_workers
 from roost.client.transport.channels import CannotConnect, connect
 from roost.cluster.errors import RoostError
 from roost.flow.schedulers import SchedulerPool
+from roost.flow.stream_events import Resumed
 from roost.gateway.http.server import http_server
+from roost.gateway.text_client import TextClient
 from roost.service.auth import revocations
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role
@@ -166,14 +167,14 @@ async def test_a_grpcio_caller_refuses_a_revoked_worker_until_that_has_a_new_cer
 
 async def short_answers_from(scheduler, tls):
     """Send a burst of short requests, and return the workers that have answered."""
-    async with RoostClient(scheduler, tls=tls) as client:
+    async with TextClient(scheduler, tls=tls) as client:
         calls = (client.generate_text("slow", "Once", max_tokens=1, timeout_s=3) for _ in range(3))
         return {each.worker_id for each in await asyncio.gather(*calls, return_exceptions=True) if not isinstance(each, RoostError)}
 
 
 async def worker_left(scheduler, tls):
     """Stream until the response goes on elsewhere, and return the worker that it has left."""
-    async with RoostClient(scheduler, tls=tls) as client, aclosing(client.generate("slow", "Once", max_tokens=30000)) as events:
+    async with TextClient(scheduler, tls=tls) as client, aclosing(client.generate("slow", "Once", max_tokens=30000)) as events:
         async with asyncio.timeout(HANG_TIMEOUT_S):
             return await anext(event.from_worker async for event in events if isinstance(event, Resumed))
 

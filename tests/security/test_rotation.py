@@ -19,7 +19,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
 from unique_ports import free_port
 
-from roost.client import Resumed, RoostClient, Token
+from roost.flow.stream_events import Resumed
+from roost.gateway.text_client import TextClient, Token
 from roost.service.tls import TlsFiles, channel_credentials
 
 pytestmark = pytest.mark.slow
@@ -146,7 +147,7 @@ async def under_load(made: Encrypted, renew: Callable[[], None], *, may_resume: 
     targets = (f"localhost:{made.coordinator}", ",".join(f"localhost:{port}" for port in made.sidecars))
     over, begun = asyncio.Event(), asyncio.Semaphore(0)
 
-    async def send_short(client: RoostClient) -> None:
+    async def send_short(client: TextClient) -> None:
         while not over.is_set():
             response = await client.generate_text("small", "Once upon a time", max_tokens=SHORT)
             assert response.usage.completion_tokens == SHORT
@@ -154,7 +155,7 @@ async def under_load(made: Encrypted, renew: Callable[[], None], *, may_resume: 
             begun.release()
             await asyncio.sleep(PAUSE_S)
 
-    async def listen(client: RoostClient) -> None:
+    async def listen(client: TextClient) -> None:
         left = SHORT  # tokens that still have to come when it is over
         while left:
             async with aclosing(client.generate("small", "Once upon a time", max_tokens=LONG)) as events:
@@ -168,7 +169,7 @@ async def under_load(made: Encrypted, renew: Callable[[], None], *, may_resume: 
 
     async with AsyncExitStack() as clients, asyncio.TaskGroup() as tasks:
         for target in targets:
-            client = await clients.enter_async_context(RoostClient(target, tls=shown))
+            client = await clients.enter_async_context(TextClient(target, tls=shown))
             for call in (send_short, listen):
                 tasks.create_task(call(client))
                 async with asyncio.timeout(HANG_TIMEOUT_S):

@@ -12,7 +12,7 @@ import gguf
 import grpc
 import pytest
 from engine_subjects import needs_xllamacpp
-from every_api import CURRENT, OLDER, TRANSLATED, Result
+from every_api import CURRENT, TRANSLATED, Result
 from example_cluster import example_cluster, needs, ok
 from installed_servers import SEARCH_PATH, missing
 from scripted_gguf import WEATHER, write_weather_model
@@ -23,14 +23,13 @@ from tiny_gguf import write_tiny_gguf, write_tiny_hybrid_gguf
 from roost.api.v1 import inference_pb2 as api
 from roost.client import Client, image, tool
 from roost.cluster.errors import EngineFailed, InvalidField
-from roost.v1 import inference_pb2, inference_pb2_grpc, open_inference_pb2, open_inference_pb2_grpc
+from roost.v1 import open_inference_pb2, open_inference_pb2_grpc
 from tests.serving.test_request_fields import TEMPLATE
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("api table")]
 OWNERS = ("vllm", "sglang", "llamacpp", "other")
 REAL = ["built-in", "hybrid", pytest.param("preset", marks=needs("llama-server"))]
-EVERY = CURRENT | OLDER | TRANSLATED
-NATIVE = CURRENT | OLDER
+EVERY = CURRENT | TRANSLATED
 
 HELLO = [{"role": "user", "content": "hello"}]
 FLAG = {"type": "object", "properties": {"ok": {"type": "boolean"}}, "required": ["ok"], "additionalProperties": False}
@@ -46,15 +45,15 @@ USAGE = {"prompt_tokens": 9, "completion_tokens": 2, "total_tokens": 11, "prompt
 REQUESTS = {
     "plain": (EVERY, HELLO, SAMPLED),
     "tools": (EVERY, HELLO, {**SAMPLED, "tools": TOOLS}),
-    "a named tool": (NATIVE, HELLO, {**SAMPLED, "tools": TOOLS, "tool_choice": NAMED}),
+    "a named tool": (CURRENT, HELLO, {**SAMPLED, "tools": TOOLS, "tool_choice": NAMED}),
     "a tool's result": (
-        NATIVE,
+        CURRENT,
         [*HELLO, {"role": "assistant", "content": "", "tool_calls": [CALL]}, {"role": "tool", "content": "7", "tool_call_id": "c1"}],
         SAMPLED,
     ),
-    "a picture": (NATIVE, [{"role": "user", "content": [{"type": "text", "text": "see"}, PICTURE]}], SAMPLED),
-    "a schema": (NATIVE, HELLO, {**SAMPLED, "response_format": SCHEMA}),
-    "an engine's own field": (NATIVE, HELLO, {**SAMPLED, "min_p": 0.25}),
+    "a picture": (CURRENT, [{"role": "user", "content": [{"type": "text", "text": "see"}, PICTURE]}], SAMPLED),
+    "a schema": (CURRENT, HELLO, {**SAMPLED, "response_format": SCHEMA}),
+    "an engine's own field": (CURRENT, HELLO, {**SAMPLED, "min_p": 0.25}),
 }
 REJECTIONS = {
     "long": "This model's maximum context length is 8 tokens.",
@@ -169,29 +168,10 @@ def test_a_picture_may_be_larger_than_the_clusters_own_messages(client, servers)
     assert len(servers["vllm"].received.pop().body) > 17_000_000
 
 
-def test_an_absent_field_takes_the_models_default_except_in_the_older_apis(roost, servers):
-    for name, send in NATIVE.items():
+def test_an_absent_field_takes_the_models_default(roost, servers):
+    for name, send in CURRENT.items():
         send(roost, "tuned", HELLO, uuid.uuid4().hex)
-        assert servers["vllm"].received[-1].json["temperature"] == (0 if name in OLDER else 0.6), name
-
-
-@pytest.mark.parametrize(("model", "expected"), [("vllm", 0.9), ("forced", 0)])
-def test_a_temperature_among_the_older_apis_json_options_applies_unless_another_is_forced(roost, servers, monkeypatch, model, expected):
-    monkeypatch.setattr("every_api.TYPED", ())
-    for send in OLDER.values():
-        send(roost, model, HELLO, uuid.uuid4().hex, temperature=0.9)
-        assert servers["vllm"].received[-1].json["temperature"] == expected
-
-
-@pytest.mark.parametrize("owner", ["vllm", "sglang", "llamacpp"])
-def test_a_stop_string_keeps_the_prompts_count_in_the_older_apis(roost, owner):
-    for result in through(OLDER, roost, owner, stop=[" is"]).values():
-        assert (result.text, result.usage[0]) == ("It", 9)
-
-
-def test_the_older_apis_turn_off_the_top_k_of_llama_cpp(roost, servers):
-    through(OLDER, roost, "llamacpp", **SAMPLED)
-    assert servers["llamacpp"].received[-1].json["top_k"] == 0
+        assert servers["vllm"].received[-1].json["temperature"] == 0.6, name
 
 
 @pytest.mark.parametrize("model", [*REAL, "exact", "simulated"])
@@ -216,7 +196,7 @@ def test_a_real_servers_tool_call_is_the_same(roost, model):
 def test_a_chat_goes_on_after_a_cut_tool_call(roost, client, model):
     cut = {**CALL, "function": {"name": "read", "arguments": '{"city": "Par'}}
     result = {"role": "tool", "content": "Paris is cut", "tool_call_id": "c1"}
-    results = through(NATIVE, roost, model, [*HELLO, {"role": "assistant", "content": "", "tool_calls": [cut]}, result], **GREEDY)
+    results = through(CURRENT, roost, model, [*HELLO, {"role": "assistant", "content": "", "tool_calls": [cut]}, result], **GREEDY)
     assert {each.text for each in results.values()} == {WEATHER}
     typed = {"role": "assistant", "tool_calls": [{"id": "c1", "name": "read", "arguments_json": '{"city": "Par'}]}
     assert client.count_tokens(model, [*HELLO, typed, result]) == results["OpenAI"].usage[0]
@@ -224,15 +204,15 @@ def test_a_chat_goes_on_after_a_cut_tool_call(roost, client, model):
 
 @pytest.mark.parametrize("model", REAL)
 def test_a_real_server_follows_a_schema(roost, model):
-    texts = through(NATIVE, roost, model, response_format=SCHEMA, temperature=0, max_tokens=200)
-    assert_all_equal({name: texts[name] for name in CURRENT})  # the older APIs keep llama.cpp's own grammar, which allows more white space
+    texts = through(CURRENT, roost, model, response_format=SCHEMA, temperature=0, max_tokens=200)
+    assert_all_equal({name: texts[name] for name in CURRENT})
     assert {tuple(json.loads(each.text)) for each in texts.values()} == {("ok",)}
 
 
 @pytest.mark.parametrize("model", REAL)
 def test_a_stop_string_ends_a_real_servers_text_at_the_same_place(roost, model):
     text = CURRENT["OpenAI"](roost, model, HELLO, "whole", **GREEDY).text
-    results = through(NATIVE, roost, model, stop=[text[len(text) // 2 :][:3]], **GREEDY)
+    results = through(CURRENT, roost, model, stop=[text[len(text) // 2 :][:3]], **GREEDY)
     assert_all_equal({name: (result.text, result.usage[0]) for name, result in results.items()})
 
 
@@ -250,8 +230,6 @@ def test_a_stop_string_ends_a_real_servers_text_at_the_same_place(roost, model):
 )
 def test_an_error_has_the_same_reason(roost, model, messages, fields, reason):
     assert_all_equal(through(CURRENT, roost, model, messages, **GREEDY, **fields), Result(error=reason))
-    older_reason = "INVALID_FIELD" if reason == "CONTEXT_LENGTH_EXCEEDED" else reason
-    assert_all_equal(through(OLDER, roost, model, messages, **GREEDY, **fields), Result(error=older_reason))
 
 
 @pytest.mark.parametrize("model", [*REAL, "simulated", "vllm"])
@@ -342,7 +320,7 @@ def test_a_priority_reaches_only_a_server_that_is_known_to_read_it(client, serve
 
 
 def test_a_request_that_the_server_rejects_is_recorded_as_the_callers_fault(roost):
-    for name in NATIVE.keys() - {"RoostClient"}:
+    for name in CURRENT.keys() - {"RoostClient"}:
         request_id = uuid.uuid4().hex
         EVERY[name](roost, "vllm", [{"role": "user", "content": "schema"}], request_id, **GREEDY)
         assert roost.record(request_id).outcome == "invalid_field", name
@@ -388,13 +366,6 @@ def test_an_unsupported_switch_is_named_as_in_the_proto(client):
     with pytest.raises(InvalidField) as caught:
         client.chat("simulated", HELLO, reasoning=False)
     assert caught.value.field == "reasoning.enabled"
-
-
-def test_a_json_temperature_is_not_checked_beside_a_typed_one(roost, servers):
-    request = inference_pb2.ChatRequest(model="vllm", messages=HELLO, options=SAMPLED, chat_options_json='{"temperature": "0.9"}')
-    with grpc.insecure_channel(roost.grpc_address) as channel:
-        list(inference_pb2_grpc.InferenceStub(channel).Chat(request))
-    assert servers["vllm"].received[-1].json["temperature"] == 0.5
 
 
 @pytest.mark.parametrize("model", ["built-in", "brief", "exact", "simulated"])
@@ -482,6 +453,4 @@ def test_a_prompt_beyond_the_trained_context_is_not_told_to_increase_it(client, 
 
 
 def test_every_listing_leaves_out_the_same_models(roost, client):
-    with grpc.insecure_channel(roost.grpc_address) as channel:
-        older = inference_pb2_grpc.InferenceStub(channel).ListModels(inference_pb2.InferenceListModelsRequest()).models
-    assert {each.name for each in client.models()} == {each.model.name for each in older} == roost.offered()
+    assert {each.name for each in client.models()} == roost.offered()

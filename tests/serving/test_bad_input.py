@@ -10,8 +10,9 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
+from one_call import forward_request
 
-from roost.v1 import scheduler_pb2, worker_pb2
+from roost.v1 import scheduler_pb2
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("bad input")]
 
@@ -77,8 +78,8 @@ def test_every_bad_request_gets_its_documented_response_and_the_cluster_survives
             return rejection(lambda: scheduler.Schedule(scheduler_pb2.ScheduleRequest(**fields), timeout=timeout))  # type: ignore[arg-type]
 
         def generate(**fields: object) -> tuple[grpc.StatusCode, str, str]:
-            request = worker_pb2.GenerateRequest(**{"model": "sim-a", "prompt": "hello", **fields})  # type: ignore[arg-type]
-            return rejection(lambda: list(worker.Generate(request, timeout=HANG_TIMEOUT_S)))
+            request = forward_request(**{"model": "sim-a", "prompt": "hello", **fields})  # type: ignore[arg-type]
+            return rejection(lambda: list(worker.Forward(request, timeout=HANG_TIMEOUT_S)))
 
         rejections = {
             "empty model": schedule(model_required=""),

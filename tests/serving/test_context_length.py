@@ -6,12 +6,12 @@ import pytest
 from engine_subjects import needs_xllamacpp
 from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, needs, ok
 from installed_servers import SEARCH_PATH, eventually
+from one_call import forward_request, texts_in
 from recipe_makers import estimate_file_memory, fitted_spec
 from scripted_server import scripted_server
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
-from roost.v1 import worker_pb2
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
 TRAINED = 12_288
@@ -136,7 +136,7 @@ def test_a_stated_limit_is_honoured_after_a_prompt_that_nearly_fills_the_cache(f
 
 def test_a_grown_context_serves_grpc_and_outlasts_a_reload(file, tmp_path):
     with example_cluster(tmp_path, entry(file), "--memory", "2GB") as roost, roost.cluster.worker(WORKER) as stub:
-        *_, last = stub.Generate(worker_pb2.GenerateRequest(model="m", prompt=letters(8300), max_tokens=2))
+        *_, last = stub.Forward(forward_request(model="m", prompt=letters(8300), max_tokens=2))
         assert last.completion.usage.prompt_tokens >= 8300
         grown = resident(roost)["m"]
         (tmp_path / "models.toml").write_text(entry(file) + entry(file, "other"))
@@ -150,9 +150,9 @@ def test_growth_changes_neither_the_text_nor_the_fingerprint_of_an_exact_model(f
     with example_cluster(tmp_path, catalogue, "--memory", "2GB") as roost, roost.cluster.worker(WORKER) as stub:
 
         def run(model):
-            request = worker_pb2.GenerateRequest(model=model, prompt=letters(300), max_tokens=64, temperature=1, seed=3)
-            events = list(stub.Generate(request))
-            return [event.token.id for event in events if event.HasField("token")], {event.started.fingerprint for event in events} - {""}
+            request = forward_request(model=model, prompt=letters(300), max_tokens=64, temperature=1, seed=3)
+            events = list(stub.Forward(request))
+            return texts_in(events), {event.started.fingerprint for event in events} - {""}
 
         grown, fixed = run("m"), run("fixed")
         assert resident(roost)["m"][0] > resident(roost)["fixed"][0]

@@ -8,10 +8,11 @@ from google.rpc import error_details_pb2, status_pb2
 from hang_timeout import HANG_TIMEOUT_S
 from managed_cluster import SIMULATED, managed_cluster
 
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.client import Client, RoostClient
 from roost.cluster.errors import ContextExceeded, NoWorkers
-from roost.service.errors import DETAILS_KEY, from_rpc_error
-from roost.v1 import inference_pb2, inference_pb2_grpc, open_inference_pb2, open_inference_pb2_grpc
+from roost.service.errors import DETAILS_KEY
+from roost.v1 import open_inference_pb2, open_inference_pb2_grpc
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("error reasons")]
 OVERLONG = "a b " * 500
@@ -36,9 +37,9 @@ def channel(cluster):
 
 
 def failed_generation(channel, model, prompt):
-    request = inference_pb2.InferenceGenerateRequest(model=model, prompt=prompt)
+    request = inference_pb2.CompleteRequest(model=model, prompt=prompt)
     with pytest.raises(grpc.RpcError) as raised:
-        list(inference_pb2_grpc.InferenceStub(channel).Generate(request, timeout=HANG_TIMEOUT_S))
+        list(inference_pb2_grpc.InferenceStub(channel).StreamComplete(request, timeout=HANG_TIMEOUT_S))
     return raised.value
 
 
@@ -63,29 +64,16 @@ def test_a_model_whose_worker_is_absent_has_no_workers(cluster):
     assert (response.status_code, response.json()["error"]["code"]) == (503, "no_workers")
 
 
-def test_an_overlong_prompt_is_an_invalid_field_with_the_newer_class_on_the_older_api(channel):
-    error = failed_generation(channel, "short", OVERLONG)
-    assert reason_of(error) == "INVALID_FIELD"
-    assert isinstance(from_rpc_error(error), ContextExceeded)
-
-
 @pytest.mark.parametrize("parameters", [{}, {"min_p": {"string_param": "0.1"}}], ids=["plain", "server setting"])
-def test_an_overlong_prompt_is_an_invalid_field_on_tritons_api(channel, parameters):
+def test_an_overlong_prompt_has_the_same_reason_on_tritons_api(channel, parameters):
     request = open_inference_pb2.ModelInferRequest(model_name="short", parameters=parameters)
     request.inputs.add(name="text_input", datatype="BYTES", shape=[1]).contents.bytes_contents.append(OVERLONG.encode())
     with pytest.raises(grpc.RpcError) as raised:
         open_inference_pb2_grpc.GRPCInferenceServiceStub(channel).ModelInfer(request, timeout=HANG_TIMEOUT_S)
-    assert reason_of(raised.value) == "INVALID_FIELD"
+    assert reason_of(raised.value) == "CONTEXT_LENGTH_EXCEEDED"
 
 
 def test_an_overlong_prompt_keeps_its_own_reason_on_the_application_api(cluster):
     with Client(f"127.0.0.1:{cluster.gateway.port}") as client, pytest.raises(ContextExceeded) as raised:
         client.complete("short", OVERLONG)
     assert raised.value.reason == "CONTEXT_LENGTH_EXCEEDED"
-
-
-def test_the_older_api_lists_built_in_models_beside_the_users_own(cluster, channel):
-    response = inference_pb2_grpc.InferenceStub(channel).ListModels(inference_pb2.InferenceListModelsRequest(), timeout=HANG_TIMEOUT_S)
-    names = {each.model.name for each in response.models}
-    assert {"short", "smollm2-135m-instruct"} <= names
-    assert "smollm2-135m-instruct" not in cluster.gateway.models()

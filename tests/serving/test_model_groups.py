@@ -15,8 +15,8 @@ from local_cluster import LocalCluster
 from scripted_server import scripted_server
 from unique_ports import free_port
 
-from roost.client import RoostClient
 from roost.cluster.errors import InvalidField
+from roost.gateway.text_client import TextClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("model groups")]
 STAND_IN = Path(__file__).parents[2] / "services/worker/tests/support/stand_in_server.py"
@@ -98,7 +98,7 @@ def test_every_api_falls_back_and_names_the_model_that_answered(running, path, i
 @pytest.mark.parametrize("failure", ["broken", "busy", "short"])
 @pytest.mark.parametrize("plane", ["central", "gossip"])
 async def test_a_failure_before_the_first_token_falls_back_on_the_same_worker(running, failure, plane):
-    async with RoostClient(running[0].address if plane == "central" else running[2]) as client:
+    async with TextClient(running[0].address if plane == "central" else running[2]) as client:
         generation = await client.generate_text(f"{failure}-first", "Hi")
         assert (generation.text, generation.decisions[-1].model) == ("good", "good")
         assert (await client.explain(generation.request_id))[-1].model == "good"
@@ -136,7 +136,7 @@ def test_tools_and_pictures_skip_a_model_that_is_known_to_lack_them(running, fie
     assert response.json()["model"] == "good"
 
     async def chosen():
-        async with RoostClient(running[0].address) as client:
+        async with TextClient(running[0].address) as client:
             return [each.model for each in await client.explain(response.headers["x-request-id"])]
 
     assert asyncio.run(chosen()) == ["good"]
@@ -176,7 +176,7 @@ def test_groups_are_listed_and_counted_but_cannot_be_loaded(running):
     )
 
     async def load():
-        async with RoostClient(cluster.address) as client:
+        async with TextClient(cluster.address) as client:
             await client.load_model("short-first")
 
     with pytest.raises(InvalidField):

@@ -2,9 +2,8 @@
 
 import pytest
 from example_cluster import WORKER, example_cluster, ok
+from one_call import forward_request
 from scripted_server import scripted_server
-
-from roost.v1 import worker_pb2
 
 pytestmark = pytest.mark.slow
 CONTEXT = 8192
@@ -54,7 +53,7 @@ def test_a_grpc_request_gets_the_rest_of_the_context(served):
     roost, server = served
     server.prompt_tokens = 3000
     with roost.cluster.worker(WORKER) as stub:
-        events = stub.Generate(worker_pb2.GenerateRequest(model="m", prompt="hello", max_tokens=32_000))
+        events = stub.Forward(forward_request(model="m", prompt="hello", max_tokens=32_000))
         assert "".join(event.token.text for event in events) == str(CONTEXT - 3000)
 
 

@@ -5,8 +5,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 from unique_ports import free_port
 
-from roost.client import RoostClient
 from roost.client.gossip import GossipClient
+from roost.gateway.text_client import TextClient
 from roost.service.peer_network import VARIABLE
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
@@ -34,12 +34,12 @@ async def test_only_a_client_on_the_peer_network_calls_peer_addresses(cluster, m
     sidecar = cluster.start_sidecar("a", "--grpc-peer-address", sidecar_peer)
     cluster.start_worker("a", "--sidecar", sidecar, "--advertise", advertised, "--peer-address", f"127.0.0.1:{port}")
     cluster.await_live(1)
-    async with RoostClient(cluster.address, timeout_s=HANG_TIMEOUT_S) as outside:
+    async with TextClient(cluster.address, timeout_s=HANG_TIMEOUT_S) as outside:
         assert (await outside.schedule("m", dry_run=True)).worker_address == advertised
 
     monkeypatch.setenv(VARIABLE, "true")
     for scheduler in (cluster.address, sidecar):
-        async with RoostClient(scheduler, timeout_s=HANG_TIMEOUT_S) as inside:
+        async with TextClient(scheduler, timeout_s=HANG_TIMEOUT_S) as inside:
             assert (await inside.generate_text("m", "Hi", max_tokens=2)).text
             assert [each.address for each in inside.known_workers()] == [f"127.0.0.1:{port}"]
     async with GossipClient(f"roost://{cluster.address}/{sidecar}", timeout_s=HANG_TIMEOUT_S) as gossip:

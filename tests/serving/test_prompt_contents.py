@@ -5,7 +5,7 @@ import io
 
 import pytest
 from engine_subjects import needs_xllamacpp
-from every_api import by_grpc, by_older_grpc, typed_message
+from every_api import by_grpc, typed_message
 from example_cluster import example_cluster, needs, ok
 from installed_servers import SEARCH_PATH
 from PIL import Image
@@ -106,7 +106,6 @@ def test_a_webp_picture_is_seen_like_its_png_in_every_api(roost):
     ollama = {"messages": [{"role": "user", "images": [red]}], "stream": False, "options": {"temperature": 0, "num_predict": 6}}
     assert ok(post(roost, "/api/chat", "vision", **ollama))["message"]["content"] == seen
     assert by_grpc(roost, "vision", chat_about(red), "typed", is_stream=True, **greedy).text == seen
-    assert by_older_grpc(roost, "vision", chat_about(red), "older", **greedy).text == seen
 
     counted = ok(post(roost, "/v1/messages/count_tokens", "vision", messages=[{"role": "user", "content": content}]))
     with Client(roost.grpc_address) as client:
@@ -143,10 +142,8 @@ def test_grpc_gets_the_same_errors(roost):
     offered = {"tools": TOOLS, "max_tokens": 2}
     assert not by_grpc(roost, "plain", HELLO, "e", is_stream=False, tool_choice="none", **offered).error
     assert by_grpc(roost, "plain", HELLO, "c", is_stream=True, **offered).error == "INVALID_FIELD"
-    assert by_older_grpc(roost, "mentions", HELLO, "d", **offered).error == "INVALID_FIELD"
     required = {"tools": TOOLS, "tool_choice": "required", "max_tokens": 2}
     assert by_grpc(roost, "plain", HELLO, "a", is_stream=False, **required).error == "INVALID_FIELD"
-    assert by_older_grpc(roost, "plain", HELLO, "b", **required).error == "INVALID_FIELD"
 
 
 def test_only_a_template_with_tools_advertises_them_and_gets_a_groups_tools(roost):

@@ -1,20 +1,16 @@
 """Send one chat, in OpenAI's terms, through each of a cluster's APIs, and return the results in one form."""
 
-import asyncio
 import base64
 import json
 from dataclasses import dataclass, field
 from functools import partial
 
-import grpc
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.api.v1 import inference_pb2 as api
-from roost.client import Chat, ChatMessage, Client, RoostClient, image, tool
+from roost.client import Client, image, tool
 from roost.cluster.errors import RoostError
-from roost.relay.deltas import JoinedResponse, joined_message
-from roost.service.errors import from_rpc_error
-from roost.v1 import inference_pb2, inference_pb2_grpc
+from roost.relay.deltas import JoinedResponse
 
 TYPED = ("max_tokens", "temperature", "top_p", "seed", "stop")
 
@@ -123,55 +119,10 @@ def by_grpc(roost, model, messages, request_id, *, is_stream, **fields):
     return Result(done.message.content, calls, (done.usage.prompt_tokens, done.usage.completion_tokens), done.usage.cached_tokens)
 
 
-def untyped_chat(messages, fields):
-    """Return the older APIs' messages, their typed options, and the JSON of the others."""
-    triples = []
-    for message in messages:
-        text = message["content"] if isinstance(message["content"], str) else None
-        more = {name: value for name, value in message.items() if name != "role" and (name != "content" or text is None)}
-        triples.append((message["role"], text or "", json.dumps(more) if more else ""))
-    typed = {name: fields.pop(name) for name in TYPED if name in fields}
-    return triples, typed, json.dumps(fields) if fields else ""
-
-
-def from_tokens(text, deltas, usage):
-    message = joined_message(json.loads(delta) for delta in deltas if delta)
-    return Result(text, calls_of(message), (usage.prompt_tokens, usage.completion_tokens), usage.cached_tokens)
-
-
-def by_older_grpc(roost, model, messages, request_id, **fields):
-    triples, typed, more = untyped_chat(messages, fields)
-    listed = [{"role": role, "content": text, "more_json": rest} for role, text, rest in triples]
-    request = inference_pb2.ChatRequest(model=model, messages=listed, options={**typed, "request_id": request_id}, chat_options_json=more)
-    try:
-        with grpc.insecure_channel(roost.grpc_address) as channel:
-            events = [each.event for each in inference_pb2_grpc.InferenceStub(channel).Chat(request, timeout=HANG_TIMEOUT_S)]
-    except grpc.RpcError as error:
-        return Result(error=from_rpc_error(error).reason)
-    return from_tokens("".join(each.token.text for each in events), [each.token.delta_json for each in events], events[-1].completion.usage)
-
-
-def by_roost_client(roost, model, messages, request_id, **fields):
-    triples, typed, more = untyped_chat(messages, fields)
-
-    async def call():
-        async with RoostClient(roost.cluster.address, timeout_s=HANG_TIMEOUT_S) as client:
-            return await client.generate_text(
-                model, Chat(tuple(ChatMessage(*each) for each in triples), more), request_id=request_id, **typed
-            )
-
-    try:
-        done = asyncio.run(call())
-    except RoostError as error:
-        return Result(error=error.reason)
-    return from_tokens(done.text, [token.delta for token in done.tokens], done.usage)
-
-
 CURRENT = {
     "OpenAI": partial(by_openai, is_stream=False),
     "OpenAI stream": partial(by_openai, is_stream=True),
     "gRPC": partial(by_grpc, is_stream=False),
     "gRPC stream": partial(by_grpc, is_stream=True),
 }
-OLDER = {"roost.v1": by_older_grpc, "RoostClient": by_roost_client}  # greedy unless told otherwise
 TRANSLATED = {"Anthropic": by_anthropic, "Responses": by_responses, "Ollama": by_ollama}  # these take only plain fields and tools

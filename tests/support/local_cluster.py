@@ -16,6 +16,7 @@ from typing import IO
 import grpc
 from fork_server import STARTUP_ENVIRONMENT, Program, start
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import forward_request
 from unique_ports import free_port
 
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc, worker_pb2, worker_pb2_grpc
@@ -136,8 +137,8 @@ class LocalCluster:
         with self.scheduler() as stub:
             decision = stub.Schedule(scheduler_pb2.ScheduleRequest(model_required=model), timeout=HANG_TIMEOUT_S)
         with grpc.insecure_channel(decision.worker_address) as channel:
-            request = worker_pb2.GenerateRequest(model=model, prompt=prompt, max_tokens=max_tokens, decision_id=decision.decision_id)
-            *_, last = worker_pb2_grpc.WorkerStub(channel).Generate(request, timeout=HANG_TIMEOUT_S)
+            request = forward_request(model, prompt, max_tokens=max_tokens, decision_id=decision.decision_id)
+            *_, last = worker_pb2_grpc.WorkerStub(channel).Forward(request, timeout=HANG_TIMEOUT_S)
         return decision, last.completion
 
     def drain(self, node_id: str, *, resume: bool = False) -> None:

@@ -11,7 +11,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, clean_environment, spawn
 from unique_ports import free_port
 
-from roost.client import RoostClient
+from roost.gateway.text_client import TextClient
 
 SIMULATED = {"engine": "simulated", "source": "published", "size": "10MB", "options": {"time_scale": 0.01}}
 
@@ -77,10 +77,10 @@ class ManagedCluster:
         self.processes.await_live(current().count("worker"))
 
     def admin(self, method, *arguments, **options):
-        """Call a method of `RoostClient.admin`."""
+        """Call a method of `TextClient.admin`."""
 
         async def call():
-            async with RoostClient(self.address, timeout_s=HANG_TIMEOUT_S) as client:
+            async with TextClient(self.address, timeout_s=HANG_TIMEOUT_S) as client:
                 return await getattr(client.admin, method)(*arguments, **options)
 
         return asyncio.run(call())

@@ -10,9 +10,9 @@ from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
 from roost.cli.traffic.conversations import CHATS_PER_MODEL, TURNS, ChatCaller, ChatFailed, http_client
-from roost.client import RoostClient
 from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import CacheResult
+from roost.gateway.text_client import TextClient
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ async def turn(chats, model):
 @pytest.mark.slow
 async def test_chats_grow_and_the_end_of_one_unloads_its_model(served):
     address, url = served
-    async with http_client(url, None, "") as http, RoostClient(address) as client:
+    async with http_client(url, None, "") as http, TextClient(address) as client:
         chats = ChatCaller(http)
         assert await chats.default_models() == ("m",)
         turns = [await turn(chats, "m") for _ in range(CHATS_PER_MODEL * (TURNS - 1) + 1)]

@@ -13,30 +13,15 @@ from hang_timeout import HANG_TIMEOUT_S
 from unique_ports import free_port
 
 from roost.client import (
-    Accepted,
     CallTimedOut,
     ClusterUnreachable,
-    Completed,
-    Exactness,
-    FinishReason,
     GenerationInterrupted,
     ModelForecast,
     NoWorkerTookIt,
-    Pause,
-    Phase,
     Plane,
     PlannedAction,
     PlannedStep,
-    Progress,
-    Resumed,
-    ResumePolicy,
-    RoostClient,
-    Scheduled,
-    Timings,
-    Token,
-    Usage,
 )
-from roost.client.requests import GenerateOptions
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import (
     DeadlineImpossible,
@@ -51,12 +36,16 @@ from roost.cluster.errors import (
 )
 from roost.cluster.worker_state import CacheResult, Liveness
 from roost.flow.config import MIN_SILENCE_S, SILENCE_S
+from roost.flow.effects import Pause
+from roost.flow.stream_events import Accepted, Completed, Exactness, FinishReason, Phase, Progress, Resumed, ResumePolicy, Timings, Usage
+from roost.gateway.router.messages import Scheduled
+from roost.gateway.text_client import GenerateOptions, TextClient, Token
 from roost.placement.decision import Action
 from roost.v1 import coordinator_pb2, worker_pb2
 
 
-def client_of(cluster: StandInCluster, timeout_s: float = 5.0) -> RoostClient:
-    return RoostClient(
+def client_of(cluster: StandInCluster, timeout_s: float = 5.0) -> TextClient:
+    return TextClient(
         cluster.scheduler.address, timeout_s=timeout_s, rng=random.Random(7), dial_worker=cluster.dial, dial_decider=cluster.dial
     )
 
@@ -100,10 +89,10 @@ async def test_the_worker_receives_the_decision_and_the_options(cluster: StandIn
     async with client_of(cluster) as client:
         await client.generate_text("llama-7b", "Hi", request_id="r7", seed=0, stop=["\n"], temperature=0.5, top_p=0.9, top_k=40, priority=2)
     sent = worker.requests[0]
-    assert (sent.request_id, sent.decision_id, sent.model, sent.prompt) == ("r7", "decision-1", "llama-7b", "Hi")
-    assert sent.HasField("seed")
+    assert (sent.request_id, sent.decision_id, sent.model, sent.priority) == ("r7", "decision-1", "llama-7b", 2)
     assert 0 <= sent.waited_s < 5
-    assert (sent.temperature, sent.top_p, sent.top_k, sent.priority, list(sent.stop)) == (0.5, 0.9, 40, 2, ["\n"])
+    [(prompt, sampling, _)] = worker.calls
+    assert (prompt, sampling.seed, sampling.temperature, sampling.top_p, sampling.top_k, sampling.stop) == ("Hi", 0, 0.5, 0.9, 40, ("\n",))
 
 
 async def test_a_complete_generation_reports_how_it_was_served(cluster: StandInCluster) -> None:
@@ -127,7 +116,6 @@ async def test_a_complete_generation_reports_how_it_was_served(cluster: StandInC
         WorkerScript(breaks_at_once=True),
         WorkerScript(breaks_after=0),
         WorkerScript(tokens=(), ends_without_completion=True),
-        WorkerScript(first_index=5),
     ],
     ids=[
         "draining",
@@ -137,7 +125,6 @@ async def test_a_complete_generation_reports_how_it_was_served(cluster: StandInC
         "unavailable",
         "broken off",
         "ended without a completion",
-        "gap in the tokens",
     ],
 )
 async def test_a_worker_that_fails_before_the_first_token_is_excluded(cluster: StandInCluster, failure: WorkerScript) -> None:
@@ -180,20 +167,20 @@ async def test_a_worker_that_is_killed_before_the_first_token_is_excluded(cluste
 
 
 async def test_a_stream_whose_worker_is_lost_resumes_elsewhere_from_its_last_token(cluster: StandInCluster) -> None:
-    first = await cluster.add_worker("worker-1", WorkerScript(breaks_after=2, seed=7, fingerprint="engine=e"))
+    first = await cluster.add_worker("worker-1", WorkerScript(breaks_after=2, fingerprint="engine=e"))
     second = await cluster.add_worker("worker-2", WorkerScript(fingerprint="engine=e"))
     async with client_of(cluster) as client:
         events = [event async for event in client.generate("llama-7b", "Say hello")]
-    assert [event for event in events if isinstance(event, Token)] == [Token(0, 100, "Hello"), Token(1, 101, ","), Token(2, 102, " world")]
+    assert [event for event in events if isinstance(event, Token)] == [Token(0, "Hello"), Token(1, ","), Token(2, " world")]
     assert [event for event in events if isinstance(event, Resumed)] == [Resumed("worker-1", "worker-2", 2, Exactness.EXACT)]
     completed = events[-1]
     assert isinstance(completed, Completed)
     assert (completed.resumes, completed.exactness, completed.usage.completion_tokens) == (1, Exactness.EXACT, 3)
     assert list(cluster.scheduler.requests[1].excluded_workers) == ["worker-1"]
     (begun,), (resumed,) = first.requests, second.requests
-    assert (begun.attempt, begun.HasField("seed"), begun.HasField("generated")) == (1, False, False)
-    assert (resumed.attempt, resumed.seed, resumed.resume_policy) == (2, 7, worker_pb2.RESUME_POLICY_FAST)
-    assert resumed.generated == worker_pb2.Generated(ids=[100, 101], text="Hello,", tokens=2, fingerprint="engine=e", seed_was_chosen=True)
+    assert (begun.attempt, begun.HasField("generated")) == (1, False)
+    assert (resumed.attempt, resumed.resume_policy) == (2, worker_pb2.RESUME_POLICY_FAST)
+    assert resumed.generated == worker_pb2.Generated(text="Hello,", tokens=2, fingerprint="engine=e")
     assert begun.generation_id == resumed.generation_id
     assert len(begun.generation_id) == 16
 
@@ -208,7 +195,7 @@ async def test_generations_have_unique_ids(cluster: StandInCluster) -> None:
 
 async def test_progress_is_passed_on_and_a_worker_that_then_goes_silent_is_replaced(cluster: StandInCluster) -> None:
     progress = worker_pb2.Progress(phase=worker_pb2.GENERATION_PHASE_DECODE, eta_s=2.0)
-    frozen = await cluster.add_worker("worker-1", WorkerScript(hangs_after=1, events=(worker_pb2.GenerateResponse(progress=progress),)))
+    frozen = await cluster.add_worker("worker-1", WorkerScript(hangs_after=1, events=(worker_pb2.ForwardResponse(progress=progress),)))
     await cluster.add_worker("worker-2")
     async with client_of(cluster) as client:
         generating = client.generate("llama-7b", "Say hello", silence_s=MIN_SILENCE_S)
@@ -314,7 +301,7 @@ async def test_a_late_scheduler_serves_the_request_and_each_backoff_is_reported(
         pauses.append(pause)
         is_waiting.set()
 
-    async with RoostClient(address, rng=random.Random(7)) as client:
+    async with TextClient(address, rng=random.Random(7)) as client:
         waiting = asyncio.ensure_future(client.generate_text("llama-7b", "Say hello", timeout_s=HANG_TIMEOUT_S, on_pause=on_pause))
         await asyncio.wait_for(is_waiting.wait(), HANG_TIMEOUT_S)
         await cluster.add_scheduler("late", address)
@@ -358,7 +345,7 @@ async def test_a_request_that_cannot_start_in_time_is_rejected_immediately(clust
 
 
 async def test_an_unreachable_cluster_is_reported_at_the_deadline(dead_address: str) -> None:
-    async with RoostClient(dead_address) as client:
+    async with TextClient(dead_address) as client:
         with pytest.raises(ClusterUnreachable, match="Connection refused"):
             await client.generate_text("llama-7b", "Say hello", timeout_s=1.0)
 
@@ -366,7 +353,7 @@ async def test_an_unreachable_cluster_is_reported_at_the_deadline(dead_address: 
 async def test_a_frozen_coordinator_is_not_taken_for_one_machine_and_does_not_hold_the_caller(monkeypatch) -> None:
     monkeypatch.setattr("roost.client.admin.ONE_MACHINE_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as frozen:
-        async with RoostClient(f"127.0.0.1:{frozen.getsockname()[1]}", timeout_s=2 * HANG_TIMEOUT_S) as client:
+        async with TextClient(f"127.0.0.1:{frozen.getsockname()[1]}", timeout_s=2 * HANG_TIMEOUT_S) as client:
             assert not await asyncio.wait_for(client.admin.is_one_machine(), HANG_TIMEOUT_S)
 
 
@@ -427,13 +414,12 @@ async def test_a_worker_that_takes_the_call_and_stays_silent_is_lost_and_another
 
 
 @pytest.mark.slow
-async def test_a_worker_that_has_accepted_may_take_its_time(cluster: StandInCluster) -> None:
+async def test_a_worker_that_is_silent_after_its_acceptance_is_left(cluster: StandInCluster) -> None:
     await cluster.add_worker("worker-1", WorkerScript(hangs_after=0))
     await cluster.add_worker("worker-2")
     async with client_of(cluster) as client:
-        with pytest.raises(CallTimedOut):
-            await client.generate_text("llama-7b", "Say hello", timeout_s=SILENCE_S + 1)
-    assert len(cluster.scheduler.requests) == 1
+        generation = await client.generate_text("llama-7b", "Say hello", silence_s=1.5)
+    assert (generation.worker_id, generation.attempts) == ("worker-2", 2)
 
 
 async def test_the_deadline_of_a_generation_covers_its_scheduling(cluster: StandInCluster) -> None:
@@ -458,7 +444,7 @@ async def test_a_deadline_after_the_first_token_carries_the_text(cluster: StandI
 
 async def test_the_next_target_is_tried_when_one_is_unreachable_and_is_then_preferred(cluster: StandInCluster, dead_address: str) -> None:
     await cluster.add_worker("worker-1")
-    async with RoostClient([dead_address, cluster.scheduler.address], timeout_s=5.0) as client:
+    async with TextClient([dead_address, cluster.scheduler.address], timeout_s=5.0) as client:
         assert (await client.schedule("llama-7b")).worker_id == "worker-1"
         assert f"{cluster.scheduler.address}, {dead_address} (down)" in repr(client)  # the only public view of the order
 
@@ -472,7 +458,7 @@ async def test_a_silent_coordinator_costs_a_quarter_of_a_second_before_sidecars_
             frozen.bind(("127.0.0.1", 0))
             frozen.listen()
             target = f"roost://127.0.0.1:{frozen.getsockname()[1]}/{cluster.scheduler.sidecars[0]}"
-            async with RoostClient(target) as other:
+            async with TextClient(target) as other:
                 assert (await other.generate_text("llama-7b", "Say hello")).text == "Hello, world"
         await cluster.servers["scheduler"].stop(None)
         assert (await client.generate_text("llama-7b", "Say hello")).text == "Hello, world"
@@ -481,7 +467,7 @@ async def test_a_silent_coordinator_costs_a_quarter_of_a_second_before_sidecars_
 @pytest.mark.slow
 async def test_a_silently_dropped_scheduler_connection_is_replaced(cluster: StandInCluster) -> None:
     await cluster.add_worker("worker-1")
-    async with proxy_to(cluster.scheduler.address) as proxy, RoostClient(proxy.address) as client:
+    async with proxy_to(cluster.scheduler.address) as proxy, TextClient(proxy.address) as client:
         await client.generate_text("llama-7b", "Say hello")
         proxy.drop_connections()
         await client.generate_text("llama-7b", "Say hello")  # the scheduler times out, so the last worker is reused
@@ -513,13 +499,13 @@ async def test_a_stopping_target_is_skipped(cluster: StandInCluster) -> None:
     await cluster.add_worker("worker-1")
     cluster.scheduler.rejections = [ServerStopping("the coordinator")]
     second = await cluster.add_scheduler("second")
-    async with RoostClient([cluster.scheduler.address, second], timeout_s=5.0) as client:
+    async with TextClient([cluster.scheduler.address, second], timeout_s=5.0) as client:
         assert (await client.schedule("llama-7b")).worker_id == "worker-1"
 
 
 async def test_a_rejection_is_final_and_no_other_target_is_tried(cluster: StandInCluster) -> None:
     second = await cluster.add_scheduler("second")
-    async with RoostClient([cluster.scheduler.address, second], timeout_s=5.0) as client:
+    async with TextClient([cluster.scheduler.address, second], timeout_s=5.0) as client:
         with pytest.raises(UnknownModel):
             await client.schedule("lama-7b")
     assert len(cluster.scheduler.requests) == 1
@@ -529,7 +515,7 @@ async def test_a_dead_cluster_is_one_error_that_names_every_address(dead_address
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         second = f"127.0.0.1:{reserved.getsockname()[1]}"
-        async with RoostClient([dead_address, second], timeout_s=5.0) as client:
+        async with TextClient([dead_address, second], timeout_s=5.0) as client:
             with pytest.raises(ClusterUnreachable, match=f"{dead_address}: .*Connection refused.*{second}: ") as caught:
                 await client.state()
     assert [failure.who for failure in caught.value.tried] == [dead_address, second]
@@ -542,7 +528,7 @@ async def test_a_target_with_another_protocol_is_reported_as_such() -> None:
 
     async with await asyncio.start_server(respond_with_http1, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        async with RoostClient(f"127.0.0.1:{port}", timeout_s=2.0) as client:
+        async with TextClient(f"127.0.0.1:{port}", timeout_s=2.0) as client:
             with pytest.raises(ClusterUnreachable, match=f"127.0.0.1:{port}: .*handshake"):
                 await client.state()
 
@@ -553,7 +539,7 @@ async def test_a_target_that_accepts_connections_and_stays_silent_is_reported_as
         frozen.bind(("127.0.0.1", 0))
         frozen.listen()
         address = f"127.0.0.1:{frozen.getsockname()[1]}"
-        async with RoostClient(address, timeout_s=timeout_s) as client:
+        async with TextClient(address, timeout_s=timeout_s) as client:
             with pytest.raises(ClusterUnreachable, match=f"{address}: .*accepts connections"):
                 await client.state()
 
@@ -563,7 +549,7 @@ async def test_a_target_that_hangs_has_its_share_of_the_time(cluster: StandInClu
         silent.bind(("127.0.0.1", 0))
         silent.listen()
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        async with RoostClient([address, cluster.scheduler.address], timeout_s=1.0) as client:
+        async with TextClient([address, cluster.scheduler.address], timeout_s=1.0) as client:
             assert (await client.state()).active_workers == 1
 
 
@@ -627,7 +613,7 @@ async def test_an_operator_loads_unloads_and_drains(cluster: StandInCluster) -> 
 
 
 async def test_an_empty_model_name_error_uses_the_callers_parameter_name(dead_address: str) -> None:
-    async with RoostClient(dead_address) as client:
+    async with TextClient(dead_address) as client:
         with pytest.raises(InvalidField, match=r"^model:"):
             await client.generate_text("", "Hi")
 
@@ -647,7 +633,7 @@ async def test_an_empty_model_name_error_uses_the_callers_parameter_name(dead_ad
     ],
 )
 async def test_a_value_that_cannot_be_sent_is_named(prompt: str, options: GenerateOptions, field: str, dead_address: str) -> None:
-    async with RoostClient(dead_address) as client:
+    async with TextClient(dead_address) as client:
         with pytest.raises(InvalidField) as caught:
             await client.generate_text("llama-7b", prompt, **options)
     assert caught.value.field == field

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable
 
 import pytest
 
-from roost.client.transport.deadline_timer import DeadlineTimer
+from roost.gateway.router.deadline_timer import DeadlineTimer
 
 
 @pytest.fixture

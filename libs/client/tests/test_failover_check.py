@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from roost.client.failover_check import FailoverCheck
 from roost.client.transport.channels import ChannelCache
 from roost.client.transport.worker_channels import WorkerChannels
+from roost.gateway.router.failover_check import FailoverCheck
 
 
 @pytest.mark.parametrize(

@@ -8,20 +8,20 @@ import pytest
 from certificates import NEEDS_OPENSSL, files_of, make_certificates
 from client_peers import StandInCluster, StandInScheduler, StandInWorker, reject
 
-from roost.client import RoostClient
 from roost.cluster.errors import NotIdentified
+from roost.gateway.text_client import TextClient
 
 pytestmark = NEEDS_OPENSSL
 CALLS = {
     "Schedule": lambda client: client.schedule("llama-7b"),
     "ScheduleStream": lambda client: client.generate_text("llama-7b", "Hello"),
-    "Generate": lambda client: client.generate_text("llama-7b", "Hello"),
+    "Forward": lambda client: client.generate_text("llama-7b", "Hello"),
 }
 
 
 def guard(monkeypatch, method, on_rejection):
     """Make a method of the stand-ins accept only the new token. Return the tokens that it was called with."""
-    owner = StandInWorker if method == "Generate" else StandInScheduler
+    owner = StandInWorker if method == "Forward" else StandInScheduler
     handler, seen = getattr(owner, method), []
 
     async def check(context):
@@ -52,7 +52,7 @@ async def call(method, folder):
         cluster = StandInCluster(stack, tls=files_of(folder, "server"))
         address = await cluster.add_scheduler()
         await cluster.add_worker("worker-1")
-        async with RoostClient(address, tls=replace(files_of(folder, "client"), token=folder / "token")) as client:
+        async with TextClient(address, tls=replace(files_of(folder, "client"), token=folder / "token")) as client:
             await CALLS[method](client)
 
 

@@ -5,13 +5,16 @@ import json
 
 import pytest
 from generation_stages import generations_over
+from one_call import http_request
 
-from roost.client import Accepted, Completed, FinishReason, Phase, Progress, Scheduled, Timings, Token, Usage
 from roost.client.codec import decision_from_wire
 from roost.cluster.errors import NoCapacity, NotAllowed, ServerStopping, TenantLimit
+from roost.flow.stream_events import Accepted, Completed, FinishReason, Phase, Progress, Timings, Usage
 from roost.gateway.records.meter import Meter
 from roost.gateway.requests.open_requests import OpenRequests
 from roost.gateway.requests.request import GatewayLimits, GatewayRequest
+from roost.gateway.router.messages import Forward, Scheduled
+from roost.relay.messages import HttpChunk
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import Caller, Role, caller
 from roost.service.auth.tenants import Tenants
@@ -30,18 +33,23 @@ class Cluster:
     async def models(self):
         return ()
 
-    async def generate(self, *_, **__):
+    async def forward(self, *_, **__):
         yield Progress(Phase.QUEUED)
         self.is_queued.set()
         await self.has_capacity.wait()
         yield SCHEDULED
         yield Accepted("r", "w", None, 0)
-        yield Token(0, 0, "hi")
+        yield HttpChunk(b"hi", 1, is_stream=True)
 
 
 async def ask(generations, *, is_background=True):
     async with OpenRequests().track():
-        return [each async for each in generations.run(GatewayRequest("openai", "m", "Hi", "r", {"background": is_background}))]
+        return [
+            each
+            async for each in generations.run(
+                GatewayRequest("openai", "m", Forward(http_request("Hi")), "r", {"background": is_background})
+            )
+        ]
 
 
 async def test_a_key_that_loses_a_model_while_its_request_waits_does_not_get_it():
@@ -66,7 +74,7 @@ async def test_a_stopping_gateway_answers_only_background_requests_at_once():
         with pytest.raises(ServerStopping):
             await request
     cluster.has_capacity.set()
-    assert (await chat)[-1].text == "hi"
+    assert (await chat)[-1].body == b"hi"
 
 
 @pytest.mark.parametrize(("rate", "chat_every_s"), [(5, 1), (0.5, 4)])
@@ -93,7 +101,9 @@ def test_output_that_was_held_and_then_dropped_is_estimated(gives_way):
     meter.add(Progress(Phase.DECODE), 1.0)
     if gives_way:
         meter.preempted(6.0, is_kept=False, is_stream=True)
-    used = meter.used("a prompt", 0, -1.0, 60.0 if gives_way else 6.0, has_failed=False, tokens_per_s=10.0, is_held=True)
+    used = meter.used(
+        Forward(http_request("a prompt")), 0, -1.0, 60.0 if gives_way else 6.0, has_failed=False, tokens_per_s=10.0, is_held=True
+    )
     assert (used.output_tokens, used.is_estimate) == (60, True)
 
 
@@ -103,7 +113,7 @@ def test_output_that_is_generated_again_after_a_stop_is_charged_once():
     meter.add(Progress(Phase.DECODE), 1.0)
     meter.preempted(6.0, is_kept=False, is_stream=True)
     meter.add(Completed(FinishReason.STOP, Usage(5, 100), Timings(), None), 20.0)
-    used = meter.used("a prompt", 100, 19.0, 20.0, has_failed=False, tokens_per_s=10.0, is_held=True)
+    used = meter.used(Forward(http_request("a prompt")), 100, 19.0, 20.0, has_failed=False, tokens_per_s=10.0, is_held=True)
     assert (used.output_tokens, used.is_estimate) == (100, False)
 
 
@@ -112,18 +122,20 @@ def test_a_stream_that_gives_way_during_its_prefill_is_not_charged_for_output():
     meter.add(SCHEDULED, 0.0)
     meter.add(Progress(Phase.PREFILL), 30.0)
     meter.preempted(30.5, is_kept=False, is_stream=True)
-    assert meter.used("a prompt", 0, -1.0, 60.0, has_failed=False, tokens_per_s=10.0, is_held=True).output_tokens <= 5
+    assert (
+        meter.used(Forward(http_request("a prompt")), 0, -1.0, 60.0, has_failed=False, tokens_per_s=10.0, is_held=True).output_tokens <= 5
+    )
 
 
 async def test_a_stopping_gateway_lets_a_stream_finish_that_has_waited_before():
     class Loading(Cluster):
-        async def generate(self, *_, **__):
+        async def forward(self, *_, **__):
             yield SCHEDULED
             yield Progress(Phase.LOADING)
-            yield Token(0, 0, "hi")
+            yield HttpChunk(b"hi", 1, is_stream=True)
             self.is_queued.set()
             await self.has_capacity.wait()
-            yield Token(1, 0, "!")
+            yield HttpChunk(b"!", 1, is_stream=True)
 
     cluster = Loading()
     generations = generations_over(cluster, LIMITS)
@@ -131,7 +143,7 @@ async def test_a_stopping_gateway_lets_a_stream_finish_that_has_waited_before():
     await cluster.is_queued.wait()
     generations.admission.stop()
     cluster.has_capacity.set()
-    assert (await running)[-1].text == "!"
+    assert (await running)[-1].body == b"!"
 
 
 async def test_the_wait_for_a_tenants_rate_is_reported_and_ends_at_the_requests_timeout():
@@ -139,7 +151,7 @@ async def test_the_wait_for_a_tenants_rate_is_reported_and_ends_at_the_requests_
     tenants.distribute({"team": {"requests_per_s": 0.01}})
     tenants.check_rate("team")
     caller.set(Caller(Role.CLIENT, "ada", tenant="team"))
-    request = GatewayRequest("openai", "m", "Hi", "r", {"background": True, "timeout_s": 0.01})
+    request = GatewayRequest("openai", "m", Forward(http_request("Hi")), "r", {"background": True, "timeout_s": 0.01})
     events = generations_over(cluster, LIMITS, tenants=tenants).run(request)
     assert await anext(events) == Progress(Phase.QUEUED)
     cluster.now = 1.0

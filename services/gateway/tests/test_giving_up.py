@@ -9,9 +9,11 @@ import pytest
 from client_peers import WorkerScript
 from gateways import gateway_for
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import http_request
 from prometheus_client.parser import text_string_to_metric_families
 
 from roost.gateway.requests.request import LONG_WAIT_S, STALLED_S, GatewayRequest, ServedRequest, is_call_interrupted, is_call_joined
+from roost.gateway.router.messages import Forward
 
 
 @pytest.mark.parametrize(
@@ -25,13 +27,13 @@ from roost.gateway.requests.request import LONG_WAIT_S, STALLED_S, GatewayReques
     ],
 )
 def test_only_a_long_wait_with_nothing_is_in_vain(waited_s, tokens, fields, has_given_up):
-    served = ServedRequest(GatewayRequest("openai", "m", "Hi", "id", **fields), "", 100.0)
+    served = ServedRequest(GatewayRequest("openai", "m", Forward(http_request("Hi")), "id", **fields), "", 100.0)
     served.tokens = tokens
     assert served.has_waited_in_vain(100.0 + waited_s) == has_given_up
 
 
 def request_at(now):
-    return ServedRequest(GatewayRequest("openai", "m", "Hi", "id"), "", now)
+    return ServedRequest(GatewayRequest("openai", "m", Forward(http_request("Hi")), "id"), "", now)
 
 
 def test_a_stream_that_has_stopped_flowing_is_stalled_and_in_vain():

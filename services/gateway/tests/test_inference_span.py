@@ -7,9 +7,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from roost.client.forwarding import Forward
 from roost.gateway.requests.inference_span import begin_inference_span
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.messages import HttpChunk
 from roost.service.telemetry.tracing import Spans
 
 MISLEADING = '{"finish_reason": "none", "completion_tokens": 999, "output_tokens": 999}'
@@ -24,7 +23,7 @@ ANTHROPIC = {
 def exported(path, chunks):
     exporter, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
-    if span := begin_inference_span(Spans(provider.get_tracer("test")), "", "tiny", Forward(HttpRequest(path, b"{}")), {}):
+    if span := begin_inference_span(Spans(provider.get_tracer("test")), "", "tiny", path, {}):
         for chunk in chunks:
             span.observe(HttpChunk(chunk))
         span.end("")

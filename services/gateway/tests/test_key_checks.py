@@ -6,16 +6,20 @@ import time
 
 import pytest
 from generation_stages import generations_over
+from one_call import http_request
 from prometheus_client import CollectorRegistry
 
-from roost.client import Accepted, ClusterUnreachable, ModelSnapshot, Scheduled, Token
+from roost.client import ClusterUnreachable, ModelSnapshot
 from roost.client.codec import decision_from_wire
 from roost.cluster.errors import NotAllowed, UnknownModel
 from roost.cluster.lineage import Lineage
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.worker_state import CatalogueModel
+from roost.flow.stream_events import Accepted
 from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.requests.request import GatewayLimits, GatewayRequest
+from roost.gateway.router.messages import Forward, Scheduled
+from roost.relay.messages import HttpChunk
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import caller
 from roost.v1 import scheduler_pb2
@@ -39,19 +43,21 @@ class Cluster:
             raise ClusterUnreachable([])
         return tuple(ModelSnapshot(model, (), ()) for model in self.listed)
 
-    async def generate(self, model, _prompt, **_):
+    async def forward(self, model, _prompt, **_):
         if model == "made-up":
             raise UnknownModel(model, ["secret"])
         if self.listed == [] and not self.stays_empty:  # the scheduler has held the request until a worker was back
             self.listed, self.now = [OPEN, SECRET, GROUP], self.now + 0.1
         yield Scheduled(decision_from_wire(scheduler_pb2.ScheduleResponse()), 1, "")
         yield Accepted("r", "w", None, 0, model=self.served)
-        yield Token(0, 0, self.served)
+        yield HttpChunk(self.served.encode(), 1, is_stream=True)
 
     async def ask(self, name, after_s):
         self.now += after_s
         caller.set(self.keys.get("ada").caller)
-        return [event async for event in self._generations.run(GatewayRequest("openai", name, "Hi", "r"))][-1].text
+        return [event async for event in self._generations.run(GatewayRequest("openai", name, Forward(http_request("Hi")), "r"))][
+            -1
+        ].body.decode()
 
 
 @pytest.mark.parametrize("name", ["talk", "any"])

@@ -4,13 +4,12 @@ import json
 
 import pytest
 
-from roost.client import Completed, Pause, Phase, Progress, Scheduled
 from roost.client.codec import decision_from_wire
-from roost.client.forwarding import Forward
-from roost.cluster.chat import Chat, ChatMessage
-from roost.flow.stream_events import FinishReason, Timings, Usage
+from roost.flow.effects import Pause
+from roost.flow.stream_events import Completed, FinishReason, Phase, Progress, Timings, Usage
 from roost.gateway.forwarding.summary import summarize_json
 from roost.gateway.records.meter import Meter
+from roost.gateway.router.messages import Forward, Scheduled
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.routes import find_route
 from roost.v1 import scheduler_pb2
@@ -68,9 +67,8 @@ def test_a_request_that_never_ran_is_free(events, now, has_failed):
         (forward("/v1/score", text_1="q", text_2=TEXT), 10_000),
         (forward("/v1/audio/speech", input=TEXT, ref_audio=FILE), 10_512),
         (Forward(HttpRequest("/v1/audio/transcriptions", FILE.encode())), 512),
-        (Chat((ChatMessage("user", more=json.dumps({"content": [{"type": "text", "text": TEXT}, PICTURE]})),)), 10_512),
     ],
-    ids=["stream", "picture", "embedding", "rerank", "score", "speech", "transcription", "grpc"],
+    ids=["stream", "picture", "embedding", "rerank", "score", "speech", "transcription"],
 )
 def test_a_missing_prompt_count_is_estimated_without_taking_media_for_text(prompt, tokens):
     got = used(prompt, [(0, SCHEDULED), (1, UNCOUNTED)], 1)

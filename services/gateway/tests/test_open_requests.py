@@ -13,11 +13,12 @@ from client_peers import WorkerScript
 from gateways import gateway_for
 from structlog.testing import capture_logs
 
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.gateway.app import gateway
 from roost.gateway.settings import GatewaySettings
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token
-from roost.v1 import inference_pb2, inference_pb2_grpc, open_inference_pb2, open_inference_pb2_grpc
+from roost.v1 import open_inference_pb2, open_inference_pb2_grpc
 
 HANG_LIMIT_S = 60  # reached only by a request that never ends
 
@@ -82,7 +83,7 @@ async def test_shutdown_ends_every_open_request_with_an_error_and_logs_no_error(
                 client = await clients.enter_async_context(openai.AsyncOpenAI(base_url=url, api_key="any", max_retries=0))
                 streams, pending = await open_streams(client), await start_pending_request(client, worker)
                 channel = await clients.enter_async_context(grpc.aio.insecure_channel(f"127.0.0.1:{running.port}"))
-                call = inference_pb2_grpc.InferenceStub(channel).Generate(inference_pb2.InferenceGenerateRequest(model="tiny", prompt="x"))
+                call = inference_pb2_grpc.InferenceStub(channel).StreamComplete(inference_pb2.CompleteRequest(model="tiny", prompt="x"))
                 await call.read()
         assert [await error_code_of(stream) for stream in streams] == ["server_stopping"] * 3
         with pytest.raises(openai.APIStatusError) as caught:

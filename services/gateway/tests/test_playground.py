@@ -56,8 +56,13 @@ async def test_a_prompt_streams_its_routing_tokens_and_timings(cluster, running)
     assert (scheduled["worker"], scheduled["action"], scheduled["reason"], accepted["cache"]) == ("a", "serve", "a has tiny ready", "hit")
     assert "".join(token["text"] for token in tokens) == "Hello, world"
     assert (completed["load_s"], completed["completion_tokens"]) == (0.5, 3)
-    chat, raw = worker.requests
-    assert (chat.request_id, chat.max_tokens, chat.messages[0].content, raw.prompt) == (scheduled["request_id"], 8, "Hi", "Hi")
+    chat, raw = worker.calls
+    assert (worker.requests[0].request_id, chat.sampling.max_tokens, chat.prompt.text, raw.prompt) == (
+        scheduled["request_id"],
+        8,
+        "Hi",
+        "Hi",
+    )
 
 
 async def test_a_failover_is_reported(cluster, running):

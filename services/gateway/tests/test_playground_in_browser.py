@@ -45,7 +45,7 @@ async def test_markup_in_prompt_response_model_name_and_request_id_stays_text(cl
         await page.locator("#progress").get_by_text("Done").wait_for()
         assert await page.locator(".response").last.text_content() == "".join(worker.scripts[0].tokens)
         assert f"a has {MARKUP} ready" in await page.locator("#reason").inner_text()
-        assert worker.requests[0].messages[0].content == MARKUP
+        assert worker.calls[0].prompt.messages[0].content == MARKUP
         api = f"http://127.0.0.1:{running.http_port}/v1/completions"
         await http.post(api, json={"model": "lama-7b", "prompt": "x"}, headers={"x-request-id": MARKUP})
         await tile(page, "Failed requests").get_by_text("0 of 2").wait_for()

@@ -11,13 +11,13 @@ from client_peers import StandInCluster, WorkerScript
 from gateways import gateway_for
 from hang_timeout import HANG_TIMEOUT_S
 
-from roost.client import Token
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.cluster.errors import InvalidField
 from roost.gateway import settings
-from roost.gateway.builtin.request import BuiltinRequest
+from roost.gateway.forwarding.summary import RequestSummary
 from roost.gateway.requests.request import ServedRequest
+from roost.gateway.text_client import Token
 from roost.service.rpc.channels import open_channel
-from roost.v1 import inference_pb2, inference_pb2_grpc
 
 PROMPT = "x" * 1_000_000
 
@@ -42,9 +42,9 @@ def tokens_held() -> int:
 def prompts_held() -> int:
     """Count the prompts held in parsed requests, served requests and messages."""
     return (
-        sum(bool(each.prompts) for each in live_objects(BuiltinRequest))
-        + sum(bool(each.request.prompt) for each in live_objects(ServedRequest))
-        + len(live_objects(inference_pb2.InferenceGenerateRequest))
+        len(live_objects(RequestSummary))
+        + sum(bool(each.request.forward.http.body) for each in live_objects(ServedRequest))
+        + len(live_objects(inference_pb2.CompleteRequest))
     )
 
 
@@ -82,8 +82,8 @@ async def test_streamed_output_is_freed_when_the_response_ends_or_the_client_dis
 async def test_a_rejected_grpc_prompt_is_freed_with_its_rejection(cluster: StandInCluster, model: str) -> None:
     await cluster.add_worker("a", WorkerScript(rejection=InvalidField("prompt", "is too long")))
     async with gateway_for(cluster.scheduler.address) as running, open_channel(f"127.0.0.1:{running.port}", has_retries=False) as channel:
-        request = inference_pb2.InferenceGenerateRequest(model=model, prompt=PROMPT)
-        call = inference_pb2_grpc.InferenceStub(channel).Generate(request, timeout=60)
+        request = inference_pb2.CompleteRequest(model=model, prompt=PROMPT)
+        call = inference_pb2_grpc.InferenceStub(channel).StreamComplete(request, timeout=60)
         with pytest.raises(grpc.aio.AioRpcError, match=r"is too long|at most 128"):
             assert [event async for event in call]
         await asyncio.sleep(0)

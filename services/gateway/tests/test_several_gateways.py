@@ -106,7 +106,7 @@ async def test_a_long_conversation_continues_at_any_gateway_and_outlasts_its_own
             assert (await leaving.delete(f"/responses/{first['id']}")).status_code == 200
         assert (await staying.get(f"/responses/{first['id']}")).status_code == 404
         await respond(staying, "3", previous_response_id=second["id"])
-    assert [message.content for message in worker.requests[-1].messages] == [long, "Hi", "2", "Hi", "Hi", "3"]
+    assert [message.content for message in worker.calls[-1].prompt.messages] == [long, "Hi", "2", "Hi", "Hi", "3"]
 
 
 async def test_stored_context_counts_as_request_memory(cluster):

@@ -11,9 +11,9 @@ from gateways import gateway_for
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from hang_timeout import HANG_TIMEOUT_S
 
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.gateway.app import gateway
 from roost.gateway.settings import GatewaySettings
-from roost.v1 import inference_pb2, inference_pb2_grpc
 
 BODY = {"model": "tiny", "prompt": "x"}
 CONNECTIONS = 20  # if the stopping gateway still accepted, all would miss it once in a million runs
@@ -37,11 +37,11 @@ def http_client(running):
 
 
 def generate(channel):
-    return inference_pb2_grpc.InferenceStub(channel).Generate(inference_pb2.InferenceGenerateRequest(**BODY))
+    return inference_pb2_grpc.InferenceStub(channel).StreamComplete(inference_pb2.CompleteRequest(**BODY))
 
 
 async def text_of(call):
-    return "".join([response.event.token.text async for response in call])
+    return "".join([response.delta.content async for response in call])
 
 
 class BusyGateway:

@@ -3,13 +3,16 @@
 import grpc
 import pytest
 from generation_stages import generations_over
+from one_call import http_request
 
-from roost.client import ClusterUnreachable, NoWorkerTookIt, Pause, Progress
+from roost.client import ClusterUnreachable, NoWorkerTookIt
 from roost.cluster.errors import NoWorkers
+from roost.flow.effects import Pause
 from roost.flow.errors import Failure
-from roost.flow.stream_events import Phase
+from roost.flow.stream_events import Phase, Progress
 from roost.gateway.errors import translate_errors
 from roost.gateway.requests.request import GatewayLimits, GatewayRequest
+from roost.gateway.router.messages import Forward
 from roost.service.errors import RemoteError
 
 WAITING, WORKER_LOST = Progress(Phase.QUEUED), Pause(0.1, None)
@@ -22,7 +25,7 @@ class ScriptedClient:
     def __init__(self, script):
         self.script, self.now = script, 0.0
 
-    async def generate(self, _model, _prompt, *, on_pause, **_):
+    async def forward(self, _model, _prompt, *, on_pause, **_):
         for self.now, event in self.script:  # noqa: B020
             if isinstance(event, Pause):
                 on_pause(event)
@@ -33,7 +36,7 @@ class ScriptedClient:
 async def play(*script):
     client = ScriptedClient(script)
     generations = generations_over(client, GatewayLimits(10, 20.0, 3600.0))
-    return [event async for event in generations.run(GatewayRequest("openai", "m", "Hello", "r"))]
+    return [event async for event in generations.run(GatewayRequest("openai", "m", Forward(http_request("Hi")), "r"))]
 
 
 async def test_a_request_that_has_waited_long_survives_a_scheduler_restart() -> None:

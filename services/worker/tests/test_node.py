@@ -14,12 +14,13 @@ import grpc
 import pytest
 import structlog
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import forward_request, kind_of
 from tiny_coordinator import TinyCoordinator, listening
 
 from roost.cluster.errors import InvalidField, ModelTooLarge, RoostError, UnknownModel, WorkerUnreachable
 from roost.cluster.worker_state import CacheResult
 from roost.service.errors import RemoteError
-from roost.v1 import worker_pb2, worker_pb2_grpc
+from roost.v1 import worker_pb2_grpc
 from roost.worker import Action, NodeCannotStart, WorkerNode
 
 MODELS = """
@@ -93,9 +94,9 @@ def test_it_starts_without_a_coordinator_serves_and_starts_again(models: Path) -
     node = WorkerNode("worker-1", coordinator_port=1, models=models, memory="100MB")
     for _ in range(2):
         with node, grpc.insecure_channel(node.address) as channel:
-            request = worker_pb2.GenerateRequest(model="a", prompt="hello", max_tokens=2)
-            events = list(worker_pb2_grpc.WorkerStub(channel).Generate(request, timeout=HANG_TIMEOUT_S))
-            assert [event.WhichOneof("event") for event in events] == ["accepted", "started", "token", "token", "completion"]
+            request = forward_request(model="a", prompt="hello", max_tokens=2)
+            events = list(worker_pb2_grpc.WorkerStub(channel).Forward(request, timeout=HANG_TIMEOUT_S))
+            assert [kind_of(event) for event in events] == ["accepted", "started", "token", "token", "end", "completion"]
             with pytest.raises(RemoteError, match="UNAVAILABLE"):
                 node.request_schedule("request-1", "a", timeout_s=2)
     node.stop()

@@ -15,6 +15,7 @@ from engine_subjects import needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import children_running
 from local_cluster import await_port, clean_environment
+from one_call import forward_request, kind_of, texts_in
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
@@ -45,11 +46,9 @@ def test_a_worker_serves_until_it_is_signalled_to_stop(models: Path, tmp_path: P
     with (tmp_path / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log, env=environment) as process:
         await_port(port, process)
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
-            request = worker_pb2.GenerateRequest(model="a", prompt="hello", max_tokens=2)
-            kinds = [
-                response.WhichOneof("event") for response in worker_pb2_grpc.WorkerStub(channel).Generate(request, timeout=HANG_TIMEOUT_S)
-            ]
-            assert kinds == ["accepted", "started", "token", "token", "completion"]
+            request = forward_request(model="a", prompt="hello", max_tokens=2)
+            kinds = [kind_of(response) for response in worker_pb2_grpc.WorkerStub(channel).Forward(request, timeout=HANG_TIMEOUT_S)]
+            assert kinds == ["accepted", "started", "token", "token", "end", "completion"]
         process.send_signal(number)
         assert process.wait() == 0
     output = (tmp_path / "log").read_text()
@@ -91,11 +90,11 @@ def test_a_queued_prompt_is_in_memory_once(models: Path, tmp_path: Path) -> None
     with (tmp_path / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log, env=clean_environment()) as process:
         await_port(port, process)
         with grpc.insecure_channel(f"127.0.0.1:{port}", options=[("grpc.max_send_message_length", -1)]) as channel:
-            generate = worker_pb2_grpc.WorkerStub(channel).Generate
-            running = generate(worker_pb2.GenerateRequest(model="a", prompt="x" * length), timeout=HANG_TIMEOUT_S)
+            generate = worker_pb2_grpc.WorkerStub(channel).Forward
+            running = generate(forward_request(model="a", prompt="x" * length), timeout=HANG_TIMEOUT_S)
             assert next(running).HasField("accepted")
             before = resident_bytes(process)
-            calls = [generate(worker_pb2.GenerateRequest(model="a", prompt="x" * length), timeout=HANG_TIMEOUT_S) for _ in range(prompts)]
+            calls = [generate(forward_request(model="a", prompt="x" * length), timeout=HANG_TIMEOUT_S) for _ in range(prompts)]
             assert all(next(call).HasField("accepted") for call in calls)
             taken = resident_bytes(process) - before
         process.kill()
@@ -114,19 +113,15 @@ def test_a_frozen_engine_process_ends_what_ran_on_it_and_its_model_is_loaded_aga
         await_port(port, process)
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
             stub = worker_pb2_grpc.WorkerStub(channel)
-            request = worker_pb2.GenerateRequest(model="tiny", prompt="the cat", max_tokens=8)
-            whole = [
-                response.token for response in stub.Generate(request, timeout=HANG_TIMEOUT_S) if response.WhichOneof("event") == "token"
-            ]
+            request = forward_request(model="tiny", prompt="the cat", max_tokens=8)
+            whole = texts_in(stub.Forward(request, timeout=HANG_TIMEOUT_S))
             (child,) = engine_processes(process.pid)
             os.kill(child, signal.SIGSTOP)
             with pytest.raises(grpc.RpcError) as caught:
-                list(stub.Generate(request, timeout=HANG_TIMEOUT_S))
+                list(stub.Forward(request, timeout=HANG_TIMEOUT_S))
             assert caught.value.code() is grpc.StatusCode.ABORTED
             assert "for 1 s" in (caught.value.details() or "")
-            again = [
-                response.token for response in stub.Generate(request, timeout=HANG_TIMEOUT_S) if response.WhichOneof("event") == "token"
-            ]
+            again = texts_in(stub.Forward(request, timeout=HANG_TIMEOUT_S))
             assert again == whole
             assert engine_processes(process.pid) != [child]
         process.send_signal(signal.SIGTERM)

@@ -33,7 +33,7 @@ async def test_a_request_is_accepted_then_gets_numbered_tokens_then_its_completi
         generation = generate(here.runtime, "a", "one two three", max_tokens=3, request_id="mine")
         completed = await generation.completed()
         assert (generation.accepted.request_id, generation.accepted.worker_id) == ("mine", "worker-1")
-        assert [(token.index, token.id, token.text) for token in generation.tokens] == [(0, 100, " 0"), (1, 101, " 1"), (2, 102, " 2")]
+        assert [token.text for token in generation.tokens] == [" 0", " 1", " 2"]
         assert (completed.reason, completed.prompt_tokens, completed.completion_tokens) == (FinishReason.LENGTH, 3, 3)
 
 
@@ -567,7 +567,6 @@ async def test_an_accepted_request_receives_its_engine_fingerprint_and_seed() ->
         assert warm.accepted.fingerprint == "engine=steered;model=a"
         assert not [event for event in warm.events if isinstance(event, StartedEvent)]
         drawn = [here.engine.samplings[at].seed for at in (0, 1)]
-        assert [cold.accepted.seed, warm.accepted.seed] == drawn
         assert None not in drawn
         assert drawn[0] != drawn[1]
 
@@ -577,16 +576,15 @@ async def test_a_given_seed_is_kept_and_greedy_decoding_needs_none(temperature: 
     async with world() as here:
         generation = generate(here.runtime, temperature=temperature, seed=seed)
         await generation.completed()
-        assert generation.accepted.seed == here.engine.samplings[0].seed == seed
+        assert here.engine.samplings[0].seed == seed
 
 
 async def test_a_generation_resumes_after_the_sent_tokens_and_usage_covers_all_of_it() -> None:
     async with world() as here:
         await generate(here.runtime).completed()
-        reported = Generated(ids=(100, 101), fingerprint="engine=steered;model=a", resumes=1)
+        reported = Generated(" 0 1", 2, fingerprint="engine=steered;model=a", resumes=1)
         generation = generate(here.runtime, max_tokens=4, generated=reported)
         completed = await generation.completed()
-        assert generation.accepted.resumed_from == 2
         assert [(token.index, token.id) for token in generation.tokens] == [(2, 102), (3, 103)]
         assert [event for event in generation.events if isinstance(event, StartedEvent)] == [StartedEvent("engine=steered;model=a", "")]
         assert (completed.prompt_tokens, completed.completion_tokens) == (3, 4)
@@ -607,15 +605,15 @@ async def test_requests_that_can_fail_over_leave_a_stalled_engine_and_the_others
 
 async def test_the_migration_pause_is_measured_until_the_next_token() -> None:
     async with world() as here:
-        await generate(here.runtime, generated=Generated(ids=(100,), handed_over_s=5.0)).completed()
-        await generate(here.runtime, generated=Generated(ids=(100,))).completed()  # its worker was lost
+        await generate(here.runtime, generated=Generated(" 0", 1, handed_over_s=5.0)).completed()
+        await generate(here.runtime, generated=Generated(" 0", 1)).completed()  # its worker was lost
         assert here.count("roost_migration_pause_seconds_count", model="a", by="replay") == 1
         assert here.count("roost_migration_pause_seconds_sum", model="a", by="replay") >= 5.0
 
 
 async def test_an_approximate_generation_keeps_its_first_reason() -> None:
     async with world() as here:
-        elsewhere = Generated(ids=(100,), fingerprint="engine=other;model=a", resumes=0)
+        elsewhere = Generated(" 0", 1, fingerprint="engine=other;model=a", resumes=0)
         completed = await generate(here.runtime, generated=elsewhere).completed()
         assert re.search("engine .*other .*steered", completed.approximate_because)
         again = replace(elsewhere, fingerprint="engine=steered;model=a", approximate_because="the reason before", resumes=1)
@@ -627,3 +625,12 @@ async def test_a_generation_without_sent_tokens_does_not_count_as_resumed() -> N
     async with world() as here:
         completed = await generate(here.runtime, generated=Generated(resumes=3)).completed()
         assert (completed.resumes, completed.approximate_because) == (3, "")
+
+
+async def test_a_stream_on_a_loaded_model_names_its_weights_without_an_acceptance() -> None:
+    """A gateway needs them to keep the stream from resuming on other weights."""
+    async with world() as here:
+        await generate(here.runtime).completed()
+        warm = generate(here.runtime, reports_acceptance=False)
+        await warm.completed()
+        assert warm.events[0] == StartedEvent("engine=steered;model=a", "")

@@ -9,6 +9,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import forward_request, kind_of, texts_in
 from steered_engine import SteeredEngine
 from worker_world import BESIDE, responses_of, serving, settings_for
 
@@ -42,13 +43,13 @@ async def served(models: Path, engine: SteeredEngine) -> AsyncIterator[tuple[Run
         yield pair
 
 
-async def events_of(stub: worker_pb2_grpc.WorkerAsyncStub, **fields: object) -> list[worker_pb2.GenerateResponse]:
-    request = worker_pb2.GenerateRequest(**{"model": "a", "prompt": "one two", **fields})  # type: ignore[arg-type]
-    return await responses_of(stub.Generate(request, timeout=HANG_TIMEOUT_S))
+async def events_of(stub: worker_pb2_grpc.WorkerAsyncStub, **fields: object) -> list[worker_pb2.ForwardResponse]:
+    request = forward_request(**{"model": "a", "prompt": "one two", **fields})  # type: ignore[arg-type]
+    return await responses_of(stub.Forward(request, timeout=HANG_TIMEOUT_S))
 
 
 Watch = grpc.aio.UnaryStreamMultiCallable[health_pb2.HealthCheckRequest, health_pb2.HealthCheckResponse]
-Call = grpc.aio.UnaryStreamCall[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse]
+Call = grpc.aio.UnaryStreamCall[worker_pb2.ForwardRequest, worker_pb2.ForwardResponse]
 
 
 async def status_of(watching: grpc.aio.UnaryStreamCall[health_pb2.HealthCheckRequest, health_pb2.HealthCheckResponse]) -> int:
@@ -60,8 +61,8 @@ async def status_of(watching: grpc.aio.UnaryStreamCall[health_pb2.HealthCheckReq
 
 async def begun(stub: worker_pb2_grpc.WorkerAsyncStub, **fields: object) -> Call:
     """Start a call and read its first event, the acceptance."""
-    request = worker_pb2.GenerateRequest(**{"model": "a", "prompt": "one two", "max_tokens": 1, **fields})  # type: ignore[arg-type]
-    call: Call = stub.Generate(request, timeout=HANG_TIMEOUT_S)
+    request = forward_request(**{"model": "a", "prompt": "one two", "max_tokens": 1, **fields})  # type: ignore[arg-type]
+    call: Call = stub.Forward(request, timeout=HANG_TIMEOUT_S)
     await call.read()
     return call
 
@@ -69,8 +70,8 @@ async def begun(stub: worker_pb2_grpc.WorkerAsyncStub, **fields: object) -> Call
 async def rest_of(call: Call) -> list[str | None]:
     """Read the remaining events."""
     kinds: list[str | None] = []
-    while isinstance(event := await call.read(), worker_pb2.GenerateResponse):
-        kinds.append(event.WhichOneof("event"))
+    while isinstance(event := await call.read(), worker_pb2.ForwardResponse):
+        kinds.append(kind_of(event))
     return [kind for kind in kinds if kind not in BESIDE]
 
 
@@ -87,7 +88,7 @@ async def test_a_generation_is_accepted_streamed_without_gaps_and_completed(
     assert accepted.accepted.worker_id == "worker-1"
     assert accepted.accepted.request_id
     assert accepted.accepted.cache_result == messages_pb2.CACHE_RESULT_COLD_START
-    assert [(event.token.index, event.token.text) for event in tokens] == [(0, " 0"), (1, " 1"), (2, " 2")]
+    assert texts_in(tokens) == [" 0", " 1", " 2"]
     assert completion.completion.finish_reason == worker_pb2.FINISH_REASON_LENGTH
     assert completion.completion.usage == worker_pb2.Usage(prompt_tokens=2, completion_tokens=3)
     assert completion.completion.cache_result == messages_pb2.CACHE_RESULT_COLD_START
@@ -110,8 +111,6 @@ async def test_sampling_parameters_reach_the_engine_unchanged(
         ({"model": ""}, "model"),
         ({"prompt": ""}, "prompt"),
         ({"prompt": "x" * (9 << 20)}, "prompt"),
-        ({"embed": ["x"]}, "embed"),  # beside a prompt
-        ({"prompt": "", "embed": ["x"]}, "input"),  # by an engine that has none
         ({"priority": 11}, "priority"),
         ({"max_tokens": -5}, "max_tokens"),
         ({"temperature": math.nan}, "temperature"),
@@ -182,10 +181,10 @@ async def test_ending_the_call_frees_the_slot_within_one_token(
     engine.hold_tokens()
     call = await begun(served[1], max_tokens=1000)
     engine.let_one_token()
-    while isinstance(response := await call.read(), worker_pb2.GenerateResponse) and response.WhichOneof("event") in BESIDE:
+    while isinstance(response := await call.read(), worker_pb2.ForwardResponse) and kind_of(response) in BESIDE:
         continue
-    assert isinstance(response, worker_pb2.GenerateResponse)
-    assert response.WhichOneof("event") == "token"
+    assert isinstance(response, worker_pb2.ForwardResponse)
+    assert kind_of(response) == "token"
     call.cancel()
     async with asyncio.timeout(HANG_TIMEOUT_S):
         await engine.ended.wait()
@@ -200,7 +199,7 @@ async def test_a_deadline_that_passes_while_queued_frees_the_place(
 ) -> None:
     engine.hold_tokens()
     running = await begun(served[1])
-    short_deadline = served[1].Generate(worker_pb2.GenerateRequest(model="a", prompt="x"), timeout=0.05)
+    short_deadline = served[1].Forward(forward_request(model="a", prompt="x"), timeout=0.05)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         [event async for event in short_deadline]
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED

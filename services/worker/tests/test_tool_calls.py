@@ -3,12 +3,12 @@
 import json
 
 import pytest
+from one_call import run_on, text_request
 from scripted_server import scripted_server
 from server_worker import worker_with
 
 from roost.cluster.chat import Chat, ChatMessage
 from roost.relay.messages import HttpRequest
-from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.tool_calls import ToolCallFinder
 
 CHAT, MESSAGES, RESPONSES = "/v1/chat/completions", "/v1/messages", "/v1/responses"
@@ -46,7 +46,7 @@ async def send(tmp_path):
 
             async def announced(response, status=200, **fields):
                 server.script = lambda call: call.stream(response) if isinstance(response, list) else call.reply(response, status=status)
-                async for _ in running.runtime.generate(GenerationRequest(model="m", **fields)):
+                async for _ in run_on(running.runtime, text_request(model="m", **fields)):
                     pass
                 tasks = running.reporter.state().models["m"].tasks
                 return 0 if tasks is None else tasks.announced

@@ -9,8 +9,8 @@ import grpc
 import httpx
 from hang_timeout import HANG_TIMEOUT_S
 
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.service.errors import from_rpc_error
-from roost.v1 import inference_pb2, inference_pb2_grpc
 
 CHAT_APIS = ("chat", "anthropic", "responses", "ollama", "grpc")
 UNREACHABLE = "unreachable"
@@ -237,17 +237,19 @@ class Sender:
                 return
 
     async def _over_grpc(self, request):
-        options = inference_pb2.TextOptions(max_tokens=request.max_tokens, request_id=request.id, background=request.is_background)
-        call = inference_pb2.ChatRequest(model=request.model, options=options)
+        options = inference_pb2.RequestOptions(request_id=request.id, background=request.is_background)
+        call = inference_pb2.ChatRequest(
+            model=request.model, options=options, sampling={"max_tokens": request.max_tokens or None, "temperature": 0}
+        )
         for message in request.messages:
             call.messages.add(role=message["role"], content=message["content"])
         metadata = [("authorization", f"Bearer {self._secrets[request.key]}")]
         own = [("grpc.use_local_subchannel_pool", 1)]  # or it would share an earlier channel's backoff
         async with grpc.aio.insecure_channel(f"127.0.0.1:{self._deployment.grpc_port}", own) as channel:
-            async for response in inference_pb2_grpc.InferenceStub(channel).Chat(
+            async for response in inference_pb2_grpc.InferenceStub(channel).StreamChat(
                 call, metadata=metadata, timeout=request.timeout_s or None
             ):
-                request.text += response.event.token.text
+                request.text += response.delta.content
                 if request.is_to_be_cancelled:
                     request.error = CANCELLED
                     return

@@ -21,9 +21,9 @@ from stand_in_gpus import MB, StandInGpus
 from unique_ports import free_port
 
 from mixed_use.models import catalogue
-from roost.client import RoostClient
 from roost.cluster.errors import RoostError
 from roost.cluster.worker_state import Liveness
+from roost.gateway.text_client import TextClient
 
 SHIFTED_CLOCK = Path(__file__).with_name("shifted_clock.py")
 MARK = "GPU_TEST_RUN"  # workers pass GPU_* on to model processes
@@ -156,7 +156,7 @@ class Deployment:
         """Return what the coroutine that `use` makes of an operator's client gives."""
 
         async def run():
-            async with RoostClient(self.address, timeout_s=timeout_s) as client:
+            async with TextClient(self.address, timeout_s=timeout_s) as client:
                 return await use(client)
 
         return asyncio.run(run())

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
+from one_call import generate_on
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.chat import Prompt
@@ -57,7 +58,7 @@ class Subject:
 
 async def events_of(model: LoadedModel, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> list[GenerationEvent]:
     """Collect a generation's remaining events, without the timing-dependent prefill progress events."""
-    async with aclosing(model.generate(prompt, sampling, resume)) as events:
+    async with aclosing(generate_on(model, prompt, sampling, resume)) as events:
         return [event async for event in events if not isinstance(event, PrefillProgress)]
 
 
@@ -70,8 +71,7 @@ def text_in(events: list[GenerationEvent]) -> str:
 
 
 def resume_from(tokens: list[GeneratedToken], fingerprint: str, policy: ResumePolicy = ResumePolicy.EXACT) -> Resume:
-    ids = tuple(token.id for token in tokens if token.id >= 0)
-    return Resume(len(tokens), ids, "".join(token.text for token in tokens), fingerprint, policy)
+    return Resume(len(tokens), (), "".join(token.text for token in tokens), fingerprint, policy)
 
 
 def llama_server_spec(path: Path, **changes: object) -> ModelSpec:

@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 import random
 
-from roost.client import RoostClient
+from roost.gateway.text_client import TextClient
 from virtual_cluster import audit, faults, machine, users
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.edits import Operator
@@ -51,7 +51,7 @@ async def _play(world):
         await service.start()
         await asyncio.sleep(rng.random() / 2)
     await asyncio.sleep(3)
-    async with RoostClient(f"{cluster.coordinator.host}:9000") as client:
+    async with TextClient(f"{cluster.coordinator.host}:9000") as client:
         operator = Operator(world, client, models)
         for tenant in TENANTS:
             await operator.add_key(tenant)

@@ -17,6 +17,7 @@ from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles, channel_credentials
 lazy from roost.cli.certificates import has_role  # it would slow every command's start
+lazy from roost.gateway.text_client import TextClient
 
 RECONNECT_S = 1.0  # retry interval of --watch after a lost connection
 GATEWAY_SHELL = "gateway-shell"  # the audit log's name for whoever runs commands with a gateway's certificate
@@ -34,6 +35,12 @@ class Connection:
         tls = self._validated_tls()
         operator = GATEWAY_SHELL if _has_gateway_certificate(tls) else ""
         return RoostClient(self.targets, timeout_s=timeout_s, long_timeout_s=long_timeout_s, tls=tls, on_behalf_of=operator)
+
+    def text_client(self, *, timeout_s: float = 10.0) -> TextClient:
+        """Create a client that also runs prompts on workers. Raises as `client` does."""
+        tls = self._validated_tls()
+        operator = GATEWAY_SHELL if _has_gateway_certificate(tls) else ""
+        return TextClient(self.targets, timeout_s=timeout_s, long_timeout_s=600.0, tls=tls, on_behalf_of=operator)
 
     def channel(self, address: str) -> grpc.aio.Channel:
         """Open a gRPC channel to `address` (HOST:PORT) with these TLS files. Raises InvalidField for an invalid TLS file."""

@@ -23,6 +23,7 @@ from roost.cluster.errors import (
 )
 from roost.cluster.mobility import Mobility
 from roost.cluster.tracking.run_times import RunEstimate
+from roost.flow.attempt import Transcript
 from roost.flow.config import DEAD_SILENCE_S, MAX_FETCH_S, MAX_RESUMES, RESUME_WAIT_S, SILENCE_S, WAITING_SILENCE_S, Backoff, FlowConfig
 from roost.flow.effects import CallScheduler, CallWorker, Effect, Emit, Fail, Pause
 from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, NoWorkerTookIt, without_worker_names
@@ -40,12 +41,10 @@ from roost.flow.stream_events import (
     ResumePolicy,
     Started,
     Timings,
-    Token,
     Usage,
 )
-from roost.flow.transcript import ResumeState
 from roost.flow.transitions import TABLE, FlowState, InvalidTransition, Trigger, diagram, markdown_table
-from roost.flow.worker_failures import failure_kind_of
+from roost.flow.worker_failures import FailureKind, failure_kind_of
 from roost.relay.messages import HttpChunk
 
 
@@ -62,7 +61,7 @@ AnEffect = Effect[str, To]
 AnEvent = FlowEvent[To]
 ACCEPTED = Accepted("r1", "a", None, 0)
 COMPLETED = Completed(FinishReason.STOP, Usage(1, 1), Timings(), None)
-HEL, LO = Token(0, 1, "Hel"), Token(1, 2, "lo")
+HEL, LO = HttpChunk(b"Hel", 1, is_stream=True), HttpChunk(b"lo", 1, is_stream=True)
 UNREACHABLE = Unreachable(Failure("d1", "Connection refused"))
 
 
@@ -105,22 +104,16 @@ def error_of(effect: AnEffect) -> RoostError:
 def test_a_generation_is_scheduled_called_and_delivered_step_by_step() -> None:
     flow = flow_of()
     call = flow.handle_event(Decided(To("a")), 0.5)
-    assert call == CallWorker(To("a"), attempt=1, previous="", waited_s=0.5, ack_timeout_s=SILENCE_S, timeout_s=19.5 + MAX_FETCH_S)
-    steps: list[Accepted | Token | Completed] = [ACCEPTED, Token(0, 7, "Hi"), Token(1, 8, "!"), COMPLETED]
+    assert call == CallWorker(To("a"), attempt=1, previous="", waited_s=0.5, timeout_s=19.5 + MAX_FETCH_S)
+    steps: list[Accepted | HttpChunk | Completed] = [
+        ACCEPTED,
+        HttpChunk(b"Hi", 1, is_stream=True),
+        HttpChunk(b"!", 1, is_stream=True),
+        COMPLETED,
+    ]
     assert [flow.handle_event(step, 1.0) for step in steps] == [Emit(step) for step in steps]
     assert flow.is_over
     assert flow.state is FlowState.DONE
-
-
-@pytest.mark.parametrize(
-    ("delta", "is_resumed"), [('{"logprobs": []}', True), ('{"tool_calls": []}', False), ('{"reasoning_content": "So"}', False)]
-)
-def test_only_plain_text_is_resumed(delta, is_resumed):
-    flow = flow_of()
-    for event in (Decided(To("a")), ACCEPTED, HEL, Token(1, -1, "", delta)):
-        flow.handle_event(event, 1.0)
-    effect = flow.handle_event(WorkerLost("gone"), 1.0)
-    assert isinstance(effect, Pause) if is_resumed else isinstance(error_of(effect), GenerationInterrupted)
 
 
 def test_the_scheduler_gets_a_start_deadline_only_if_the_caller_set_a_timeout() -> None:
@@ -393,7 +386,7 @@ def resumed(flow: AFlow, exactness: Exactness = Exactness.EXACT, why: str = "", 
     """Advance until another worker resumes the stream."""
     _, now = retry_after(flow, WorkerLost("Socket closed"), 0.2)
     flow.handle_event(Decided(To(worker_id)), now)
-    flow.handle_event(replace(ACCEPTED, worker_id=worker_id, seed=9, fingerprint="of another", resumed_from=flow.token_count), now)
+    flow.handle_event(replace(ACCEPTED, worker_id=worker_id, fingerprint="of another"), now)
     return flow.handle_event(Started("of another", exactness, why), now)
 
 
@@ -404,34 +397,32 @@ def resumed(flow: AFlow, exactness: Exactness = Exactness.EXACT, why: str = "", 
         declined(EngineFailed("m", "died")),
         declined(ServerStopping("worker a")),
         declined(StaleAttempt(1, 2)),
-        Token(3, 1, "gap"),
-        Token(1, 1, "again"),
     ],
 )
 def test_a_stream_whose_worker_fails_resumes_elsewhere_from_the_last_token(trouble: AnEvent) -> None:
-    flow = streaming(accepted=replace(ACCEPTED, seed=7, fingerprint="engine=e"))
+    flow = streaming(accepted=replace(ACCEPTED, fingerprint="engine=e"))
     scheduler_call, now = retry_after(flow, trouble, 0.2)
     assert (scheduler_call.excluded, scheduler_call.may_wait) == (frozenset({"a"}), False)
     call = flow.handle_event(Decided(To("b")), now)
     assert isinstance(call, CallWorker)
-    assert (call.attempt, call.seed) == (2, 7)
-    assert call.resume_state == ResumeState((HEL, LO), "engine=e", 0, Exactness.UNKNOWN, "")
-    flow.handle_event(replace(ACCEPTED, worker_id="b", resumed_from=2), now)
+    assert call.attempt == 2
+    assert call.resumes == Transcript(has_output=True, tokens=2, fingerprint="engine=e", left_worker="a")
+    flow.handle_event(replace(ACCEPTED, worker_id="b"), now)
     assert flow.handle_event(Started("engine=e", Exactness.EXACT), now) == Emit(Resumed("a", "b", 2, Exactness.EXACT))
-    assert flow.handle_event(Token(2, 3, "!"), now) == Emit(Token(2, 3, "!"))
+    assert flow.handle_event(HttpChunk(b"!", 1, is_stream=True), now) == Emit(HttpChunk(b"!", 1, is_stream=True))
     assert flow.handle_event(COMPLETED, now) == Emit(COMPLETED)
 
 
-def test_a_migrated_stream_is_marked_and_its_next_worker_gets_the_elapsed_time() -> None:
+def test_a_migrated_stream_is_marked_and_its_next_worker_learns_when_it_left() -> None:
     flow = streaming()
     _, now = retry_after(flow, declined(HandedOver("a")), 0.2)
     assert now == 0.2  # a planned migration needs no backoff
     call = flow.handle_event(Decided(To("b")), now + 0.5)
     assert isinstance(call, CallWorker)
-    assert call.resume_state is not None
-    assert call.resume_state.handed_over_s == pytest.approx(now + 0.5 - 0.2)
-    assert call.resume_state.handed_over_by == "a"
-    flow.handle_event(replace(ACCEPTED, worker_id="b", resumed_from=2), now + 0.5)
+    assert call.resumes is not None
+    assert call.resumes.handed_over_at == 0.2
+    assert call.resumes.left_worker == "a"
+    flow.handle_event(replace(ACCEPTED, worker_id="b"), now + 0.5)
     assert flow.handle_event(Started("", Exactness.EXACT), now + 0.6) == Emit(Resumed("a", "b", 2, Exactness.EXACT, was_handed_over=True))
 
 
@@ -452,18 +443,18 @@ def test_a_migrating_stream_may_return_to_its_first_worker() -> None:
     flow = streaming()
     _, now = retry_after(flow, declined(HandedOver("a")), 0.2)
     flow.handle_event(Decided(To("b")), now)
-    flow.handle_event(replace(ACCEPTED, worker_id="b", resumed_from=2), now)
+    flow.handle_event(replace(ACCEPTED, worker_id="b"), now)
     flow.handle_event(Started("", Exactness.EXACT), now)
-    flow.handle_event(Token(2, 3, "!"), now)
+    flow.handle_event(HttpChunk(b"!", 1, is_stream=True), now)
     scheduler_call, _ = retry_after(flow, declined(HandedOver("b")), now)
     assert scheduler_call.excluded == {"b"}
 
 
-def test_seed_and_fingerprint_come_from_the_worker_that_sent_the_first_token() -> None:
+def test_the_fingerprint_comes_from_the_worker_that_sent_the_first_token() -> None:
     flow = flow_of()
     for worker_id in "ab":
         flow.handle_event(Decided(To(worker_id)), 0.1)
-        flow.handle_event(replace(ACCEPTED, seed=ord(worker_id)), 0.1)
+        flow.handle_event(ACCEPTED, 0.1)
         flow.handle_event(Started(f"of {worker_id}", Exactness.EXACT), 0.1)
         if worker_id == "a":
             retry_after(flow, WorkerLost("Socket closed"), 0.1)
@@ -472,31 +463,26 @@ def test_seed_and_fingerprint_come_from_the_worker_that_sent_the_first_token() -
     _, now = retry_after(flow, WorkerLost("Socket closed"), 0.6)
     call = flow.handle_event(Decided(To("d")), now)
     assert isinstance(call, CallWorker)
-    assert call.resume_state is not None
-    assert (call.seed, call.resume_state.fingerprint, call.resume_state.resumes) == (ord("b"), "of b", 1)
+    assert call.resumes is not None
+    assert (call.resumes.fingerprint, call.resumes.resumes) == ("of b", 1)
 
 
 def test_the_approximate_flag_is_passed_to_the_next_worker() -> None:
     flow = streaming()
     assert resumed(flow, Exactness.APPROXIMATE, "other weights") == Emit(Resumed("a", "b", 2, Exactness.APPROXIMATE, "other weights"))
-    flow.handle_event(Token(2, 3, "!"), 0.4)
+    flow.handle_event(HttpChunk(b"!", 1, is_stream=True), 0.4)
     _, now = retry_after(flow, WorkerLost("Socket closed"), 0.5)
     call = flow.handle_event(Decided(To("c")), now)
     assert isinstance(call, CallWorker)
-    assert call.resume_state == ResumeState((HEL, LO, Token(2, 3, "!")), "", 1, Exactness.APPROXIMATE, "other weights")
+    assert call.resumes is not None
+    assert (call.resumes.resumes, call.resumes.exactness, call.resumes.approximate_because) == (1, Exactness.APPROXIMATE, "other weights")
 
 
-def test_a_token_without_an_id_leaves_only_the_text_to_resume_from() -> None:
-    sent = ResumeState((HEL, Token(1, -1, "lo")), "", 0, Exactness.UNKNOWN, "")
-    assert (sent.ids, sent.text) == ((), "Hello")
-    assert ResumeState((HEL, LO), "", 0, Exactness.UNKNOWN, "").ids == (1, 2)
-
-
-def test_a_worker_that_would_restart_the_output_is_abandoned_and_stays_excluded() -> None:
-    flow = streaming()
+def test_a_worker_that_has_other_weights_is_abandoned_and_stays_excluded() -> None:
+    flow = streaming(accepted=replace(ACCEPTED, fingerprint=f"model={'a' * 64}"))
     _, now = retry_after(flow, WorkerLost("Socket closed"), 0.2)
     flow.handle_event(Decided(To("old")), now)
-    scheduler_call, now = retry_after(flow, ACCEPTED, now)
+    scheduler_call, now = retry_after(flow, Started(f"model={'b' * 64}", Exactness.EXACT), now)
     assert scheduler_call.excluded == {"a", "old"}
     scheduler_call, now = retry_after(flow, SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)
     assert scheduler_call.excluded == {"old"}
@@ -516,10 +502,10 @@ def test_an_exact_request_does_not_resume_on_a_worker_that_would_be_approximate(
 
 
 @pytest.mark.parametrize("trouble", [WorkerLost("Socket closed"), declined(EngineFailed("m", "died"))])
-def test_a_stream_with_resume_disabled_fails_with_the_text_so_far(trouble: AnEvent) -> None:
+def test_a_stream_with_resume_disabled_is_interrupted(trouble: AnEvent) -> None:
     error = error_of(streaming(FlowConfig(20.0, resume=ResumePolicy.NEVER)).handle_event(trouble, 0.2))
     assert isinstance(error, GenerationInterrupted)
-    assert (error.text, error.worker_id) == ("Hello", "a")
+    assert error.worker_id == "a"
 
 
 @pytest.mark.parametrize(
@@ -545,10 +531,9 @@ def test_the_only_worker_that_was_tried_is_named_unless_that_is_switched_off(nam
         assert error.failures[0].why in without_worker_names(each)
 
 
-def test_a_stream_that_no_worker_can_resume_fails_with_the_text_so_far() -> None:
+def test_a_stream_that_no_worker_can_resume_is_interrupted() -> None:
     error = error_of(streaming().handle_event(declined(InvalidField("x", "y")), 0.2))
     assert isinstance(error, GenerationInterrupted)
-    assert error.text == "Hello"
     assert isinstance(error.__cause__, InvalidField)
 
 
@@ -561,7 +546,7 @@ def test_failovers_after_the_first_token_ignore_the_attempt_limit_but_are_bounde
         calls += 1
     error = error_of(effect)
     assert isinstance(error, GenerationInterrupted)
-    assert (error.text, calls) == ("Hello", MAX_RESUMES)
+    assert calls == MAX_RESUMES
 
 
 @pytest.mark.parametrize(("new_tokens", "calls"), [(0, 3), (1, 1 + MAX_RESUMES)])
@@ -580,7 +565,7 @@ def test_an_engine_that_keeps_failing_at_one_point_of_a_stream_is_soon_given_up(
     assert made == calls
 
 
-def test_a_stream_that_finds_no_worker_fails_at_its_deadline_with_the_text_so_far() -> None:
+def test_a_stream_that_finds_no_worker_is_interrupted_at_its_deadline() -> None:
     flow, effect = streaming(), None
     _, now = retry_after(flow, WorkerLost("Socket closed"), 0.2)
     while isinstance(effect := flow.handle_event(SchedulerRejected(NoWorkers("none is left", 1.0)), now), Pause):
@@ -588,7 +573,6 @@ def test_a_stream_that_finds_no_worker_fails_at_its_deadline_with_the_text_so_fa
         flow.handle_timer(now)
     error = error_of(effect)
     assert isinstance(error, GenerationInterrupted)
-    assert error.text == "Hello"
     assert "none is left" in str(error.__cause__.__cause__ if error.__cause__ else "")
 
 
@@ -599,7 +583,7 @@ def test_a_stream_that_finds_no_worker_fails_at_its_deadline_with_the_text_so_fa
     "sign",
     [
         replace(ACCEPTED, fingerprint="engine=e"),
-        replace(ACCEPTED, seed=0),
+        ACCEPTED,
         Progress(Phase.LOADING),
         Started("engine=e", Exactness.EXACT),
     ],
@@ -623,27 +607,19 @@ def test_a_worker_that_stops_sending_heartbeats_is_lost(sign: AnEvent, *, has_to
     assert scheduler_call.excluded == {"a"}
 
 
-def test_a_worker_that_never_sends_heartbeats_may_be_silent_until_the_deadline() -> None:
+def test_a_worker_must_send_heartbeats_from_its_first_message_on() -> None:
     flow = flow_of()
     for received in (Decided(To("a")), ACCEPTED, HEL):
         flow.handle_event(received, 0.1)
-    assert flow.next_timer() == 20.0
+        assert flow.next_timer() == 0.1 + SILENCE_S
 
 
 def test_silence_is_not_counted_while_the_caller_is_busy() -> None:
     flow = flow_of(FlowConfig(60.0))
-    for received in (Decided(To("a")), replace(ACCEPTED, seed=1), HEL):
+    for received in (Decided(To("a")), ACCEPTED, HEL):
         flow.handle_event(received, 0.1)
     flow.reset_silence(30.0)
     assert flow.next_timer() == 30.0 + SILENCE_S
-
-
-def test_a_gap_in_the_tokens_is_a_loss() -> None:
-    flow = flow_of()
-    flow.handle_event(Decided(To("a")), 0.0)
-    flow.handle_event(ACCEPTED, 0.0)
-    retry_after(flow, Token(5, 1, "x"), 0.1)
-    assert flow.state is FlowState.ASKING
 
 
 # --- time ---
@@ -662,13 +638,13 @@ def test_a_generation_ends_by_its_deadline_in_every_state(received: list[AnEvent
     assert isinstance(error_of(flow.handle_timer(20.0)), kind)
 
 
-def test_a_deadline_after_the_first_token_carries_the_text() -> None:
+def test_a_deadline_after_the_first_token_interrupts_the_stream() -> None:
     flow = flow_of()
-    for received in (Decided(To("a")), Token(0, 1, "Hel")):
+    for received in (Decided(To("a")), HttpChunk(b"Hel", 1, is_stream=True)):
         flow.handle_event(received, 0.1)
     error = error_of(flow.handle_timer(20.0))
     assert isinstance(error, GenerationInterrupted)
-    assert (error.worker_id, error.text) == ("a", "Hel")
+    assert error.worker_id == "a"
     assert "20 s" in str(error)
 
 
@@ -726,7 +702,7 @@ def test_without_a_scheduler_known_workers_are_called_but_not_with_the_last_atte
 
 def test_an_impossible_transition_is_an_error_that_names_state_and_event() -> None:
     with pytest.raises(InvalidTransition, match=r"ASKING.*'token'"):
-        flow_of().handle_event(Token(0, 1, "x"), 0.0)
+        flow_of().handle_event(HttpChunk(b"x", 1, is_stream=True), 0.0)
 
 
 def test_every_state_can_be_reached_and_left_but_the_last_two() -> None:
@@ -775,14 +751,14 @@ def test_every_event_sequence_ends_by_its_deadline_and_delivers_each_token_once(
             now = flow.next_timer()
             effect = flow.handle_timer(now)
         elif happening is Trigger.TOKEN:
-            effect = flow.handle_event(Token(len(sent), 1, "x"), now)
+            effect = flow.handle_event(HttpChunk(b"x", 1, is_stream=True), now)
         elif happening is Trigger.ACCEPTED:
-            effect = flow.handle_event(replace(ACCEPTED, seed=1 if number % 3 else None, resumed_from=len(sent)), now)
+            effect = flow.handle_event(ACCEPTED, now)
         elif happening is Trigger.FINAL_REJECTION and flow.state is FlowState.ASKING:
             effect = flow.handle_event(SchedulerRejected(UnknownModel("x")), now)
         else:
             effect = flow.handle_event(EVENTS[happening], now)
-        if isinstance(effect, Emit) and isinstance(effect.step, Token):
+        if isinstance(effect, Emit) and isinstance(effect.step, HttpChunk):
             sent.append(effect.step.index)
         assert now <= 3.0
         if flow.is_over:
@@ -813,7 +789,7 @@ def test_a_call_that_breaks_at_the_deadline_is_a_timeout_and_not_a_lost_worker()
     for event in (Decided(To("worker-1")), ACCEPTED, HEL):
         flow.handle_event(event, 1.0)
     error = error_of(flow.handle_event(WorkerLost("Deadline Exceeded"), 20.5))
-    assert (error.is_timeout, error.text) == (True, "Hel")
+    assert error.is_timeout
     assert "worker-1" not in str(error)
 
 
@@ -891,3 +867,13 @@ def test_a_stream_does_not_move_to_other_weights(events, is_refused):
     assert isinstance(effect, Pause) == is_refused
     if is_refused:
         assert flow.handle_timer(flow.next_timer()).excluded == {"a", "b"}
+
+
+def test_workers_that_await_their_upgrade_use_up_no_attempt():
+    flow = flow_of(FlowConfig(20.0, max_attempts=2))
+    outdated = WorkerRejected(ModelLoadFailed("m", "upgrade it"), FailureKind.OUTDATED)
+    for number in range(5):
+        flow.handle_event(Decided(To(f"old-{number}")), 0.1)
+        call, _ = retry_after(flow, outdated, 0.1)
+        assert len(call.excluded) == number + 1
+    assert error_of(flow.handle_event(SchedulerRejected(NoWorkers("none is left", 1.0)), 0.1)) is outdated.error

@@ -11,10 +11,11 @@ from roost.flow.effects import Continue, Fail
 from roost.flow.events import Decided, SchedulerRejected, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
 from roost.flow.schedulers import SchedulerPool
-from roost.flow.stream_events import Accepted, Phase, Progress, ResumePolicy, Token
+from roost.flow.stream_events import Accepted, Phase, Progress, ResumePolicy
 from roost.flow.worker_failures import failure_kind_of
+from roost.relay.messages import HttpChunk
 
-ACCEPTED = Accepted("r1", "a", None, 0, seed=1)
+ACCEPTED = Accepted("r1", "a", None, 0)
 TOO_LONG = InvalidField("prompt", "is too long")
 
 
@@ -43,7 +44,7 @@ def after_pause(flow, event):
 def test_the_limit_grows_with_the_gaps_that_a_worker_came_back_from(gap_s, limit_s):
     flow = calling()
     flow.handle_event(ACCEPTED, 0.0)
-    flow.handle_event(Token(0, 1, "x"), gap_s)
+    flow.handle_event(HttpChunk(b"x", 1, is_stream=True), gap_s)
     assert flow.next_timer() == gap_s + limit_s
 
 
@@ -67,7 +68,7 @@ def test_a_request_without_a_further_attempt_cannot_fail_over():
     assert not calling(max_attempts=1).can_fail_over
     for resume in ResumePolicy:
         flow = calling(max_attempts=1, resume=resume)
-        flow.handle_event(Token(0, 1, "x"), 0.0)
+        flow.handle_event(HttpChunk(b"x", 1, is_stream=True), 0.0)
         assert flow.can_fail_over == (resume is not ResumePolicy.NEVER)
 
 

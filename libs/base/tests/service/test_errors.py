@@ -44,7 +44,7 @@ ONE_OF_EACH: list[RoostError] = [
     errors.DatabaseUnavailable("it is down"),
     errors.TenantLimit("shop", "2 requests at once", "at_once", 1.0),
     errors.ContextExceeded("prompt", "exceeds the context"),
-    errors.PromptTooLong("prompt", "exceeds the context"),
+    errors.ContextExceeded("prompt", "exceeds the context"),
     errors.ChangeRefused("settings", "would leave m with no worker"),
     errors.NoWorkers("no worker is known"),
     errors.NoWorkers("worker-1 is tried again in 1.5 s", 1.5, will_try=True),

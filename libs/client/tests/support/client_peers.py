@@ -1,6 +1,7 @@
 """Stand-ins for a coordinator and workers: real grpc.aio servers on port 0 whose behaviour the test scripts."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from typing import Never, Protocol
 import grpc
 
 from roost.cluster.errors import NoWorkers, RoostError, UnknownModel
+from roost.cluster.model_spec import ModelSpec
 from roost.service.errors import status_of, to_refusal, to_rpc_status, to_trailers
 from roost.service.rpc.server_tls import server_credentials
 from roost.service.tls import TlsFiles
@@ -17,6 +19,11 @@ from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2, worker_pb2
 from roost.v1.coordinator_pb2_grpc import CoordinatorServicer, add_CoordinatorServicer_to_server
 from roost.v1.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server
 from roost.v1.worker_pb2_grpc import WorkerServicer, add_WorkerServicer_to_server
+from roost.worker.engines.in_process.request import EngineCall, read_call
+from roost.worker.engines.in_process.response import ResponseWriter
+from roost.worker.engines.interface import Finished, FinishReason, GeneratedToken
+from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.rpc.codec import FINISH_REASONS, forward_request_from_wire, generation_event_to_wire
 
 Context = grpc.aio.ServicerContext[object, object]
 Operation = (
@@ -57,6 +64,15 @@ class UnimplementedRpcs:
         yield await context.abort(grpc.StatusCode.UNIMPLEMENTED, "the stand-in does not implement this RPC")
 
 
+_SPEC = ModelSpec("stand-in", "simulated", "published", 10**9, context_tokens=1_000_000, max_tokens=100_000)
+_REASONS = {wire: reason for reason, wire in FINISH_REASONS.items()}
+
+
+def token(text: str = "", **delta: object) -> GeneratedToken:
+    """Return a token for a script's `events`. `delta` has its reasoning, tool calls or logprobs."""
+    return GeneratedToken(-1, text, json.dumps(delta) if delta else "")
+
+
 @dataclass
 class WorkerScript:
     """What a worker does with one request."""
@@ -68,10 +84,8 @@ class WorkerScript:
     breaks_after: int | None = None
     hangs_after: int | None = None
     ends_without_completion: bool = False
-    first_index: int = 0
     cannot_resume: bool = False
-    events: tuple[worker_pb2.GenerateResponse, ...] = ()
-    seed: int | None = None
+    events: tuple[worker_pb2.ForwardResponse | GeneratedToken, ...] = ()  # sent before `tokens`; a completion ends the response
     fingerprint: str = ""
 
 
@@ -79,14 +93,23 @@ class WorkerScript:
 class StandInWorker(UnimplementedRpcs, WorkerServicer):
     name: str
     scripts: list[WorkerScript] = field(default_factory=lambda: [WorkerScript()])
-    requests: list[worker_pb2.GenerateRequest] = field(default_factory=list)
+    requests: list[worker_pb2.RequestEnvelope] = field(default_factory=list)
+    calls: list[EngineCall] = field(default_factory=list)
     called: asyncio.Event = field(default_factory=asyncio.Event)
     cancelled: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     address: str = ""
     fingerprints: Mapping[str, str] = field(default_factory=dict)
 
-    async def Generate(self, request: worker_pb2.GenerateRequest, context: Context) -> AsyncIterator[worker_pb2.GenerateResponse]:
+    async def Forward(self, call: worker_pb2.ForwardRequest, context: Context) -> AsyncIterator[worker_pb2.ForwardResponse]:
+        """Follow the script, with the worker's own translation for an engine without an HTTP server."""
+        request = call.envelope
+        try:
+            body = UpstreamBody(forward_request_from_wire(call).http, request.model, _SPEC)
+            self.calls.append(read_call(body))
+        except RoostError as error:
+            await reject(context, error)
+        includes_usage = self.calls[-1].includes_usage
         script = self.scripts[min(len(self.requests), len(self.scripts) - 1)]
         self.requests.append(request)
         context.add_done_callback(lambda _: self.ended.set())
@@ -99,31 +122,39 @@ class StandInWorker(UnimplementedRpcs, WorkerServicer):
             await reject(context, script.rejection)
         if script.hangs_after is not None:  # a cancel may arrive while the last token is written, before the hang begins
             context.add_done_callback(lambda _: self.cancelled.set())
-        resumed_from = 0 if script.cannot_resume else request.generated.tokens
-        yield worker_pb2.GenerateResponse(
+        resumed_from = request.generated.tokens if call.continuable and not script.cannot_resume else 0
+        yield worker_pb2.ForwardResponse(
             accepted=worker_pb2.GenerationAccepted(
                 request_id=request.request_id,
                 worker_id=self.name,
                 cache_result=messages_pb2.CACHE_RESULT_HIT,
                 queue_position=2,
-                seed=script.seed,
                 fingerprint=script.fingerprint,
-                resumed_from=resumed_from,
             )
         )
-        if resumed_from:
+        if request.generated.tokens:
             started = worker_pb2.GenerationStarted(fingerprint=script.fingerprint, exactness=worker_pb2.EXACTNESS_EXACT)
-            yield worker_pb2.GenerateResponse(started=started)
-        for step in script.events:
-            yield step
-        for index, text in list(enumerate(script.tokens))[resumed_from:]:
-            if index == script.breaks_after:
-                await drop_connection(context)
-            if index == script.hangs_after:
-                await self._hang()
-            yield worker_pb2.GenerateResponse(token=worker_pb2.Token(index=index + script.first_index, id=100 + index, text=text))
-        if not script.ends_without_completion:
-            yield worker_pb2.GenerateResponse(completion=completion(len(script.tokens), request))
+            yield worker_pb2.ForwardResponse(started=started)
+        writer = ResponseWriter(body, request.request_id, resumed_from, includes_usage=includes_usage)
+        last = () if script.ends_without_completion else (worker_pb2.ForwardResponse(completion=completion(len(script.tokens), request)),)
+        index = resumed_from
+        for step in (*script.events, *(GeneratedToken(-1, text) for text in script.tokens[resumed_from:]), *last):
+            if isinstance(step, GeneratedToken):
+                if index == script.breaks_after:
+                    await drop_connection(context)
+                if index == script.hangs_after:
+                    await self._hang()
+                index += 1
+                if (chunk := writer.add(step)) is not None:
+                    yield generation_event_to_wire(chunk)
+            elif step.HasField("completion"):
+                usage, reason = step.completion.usage, _REASONS.get(step.completion.finish_reason, FinishReason.STOP)
+                for chunk in writer.end(Finished(reason, usage.prompt_tokens, usage.completion_tokens)):
+                    yield generation_event_to_wire(chunk)
+                yield step
+                return
+            else:
+                yield step
 
     async def _hang(self) -> None:
         try:
@@ -143,7 +174,7 @@ class StandInWorker(UnimplementedRpcs, WorkerServicer):
         yield await self.unimplemented_unary(request, context)
 
 
-def completion(tokens: int, request: worker_pb2.GenerateRequest) -> worker_pb2.Completion:
+def completion(tokens: int, request: worker_pb2.RequestEnvelope) -> worker_pb2.Completion:
     return worker_pb2.Completion(
         finish_reason=worker_pb2.FINISH_REASON_LENGTH,
         usage=worker_pb2.Usage(prompt_tokens=4, completion_tokens=tokens),

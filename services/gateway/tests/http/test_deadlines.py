@@ -5,9 +5,9 @@ import openai
 import pytest
 from client_peers import WorkerScript
 
+from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.cluster.errors import DeadlineImpossible
 from roost.service.errors import from_rpc_error
-from roost.v1 import inference_pb2, inference_pb2_grpc
 
 
 async def complete(client, *, stream=False, **options):
@@ -65,8 +65,8 @@ async def test_a_grpc_deadline_reaches_the_scheduler_and_its_rejection_has_a_ret
     await cluster.add_worker("a")
     cluster.scheduler.rejections = [DeadlineImpossible(5.0, 7.5)]
     async with grpc.aio.insecure_channel(f"127.0.0.1:{running.port}") as channel:
-        call = inference_pb2_grpc.InferenceStub(channel).Generate(
-            inference_pb2.InferenceGenerateRequest(model="tiny", prompt="x"), timeout=100
+        call = inference_pb2_grpc.InferenceStub(channel).StreamComplete(
+            inference_pb2.CompleteRequest(model="tiny", prompt="x"), timeout=100
         )
         with pytest.raises(grpc.aio.AioRpcError) as rejected:
             await call.read()

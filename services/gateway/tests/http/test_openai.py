@@ -10,13 +10,14 @@ from contextlib import AsyncExitStack
 import httpx
 import openai
 import pytest
-from client_peers import StandInCluster, WorkerScript
+from client_peers import StandInCluster, WorkerScript, token
 from gateways import gateway_for
 from hang_timeout import HANG_TIMEOUT_S
 from openai.types.chat import ChatCompletionMessageParam
 
-from roost.client import Phase, Progress
 from roost.cluster.errors import InvalidField, NoCapacity
+from roost.cluster.model_spec import DEFAULT_MAX_TOKENS
+from roost.flow.stream_events import Phase, Progress
 from roost.gateway.app import RunningGateway
 from roost.gateway.backend import _ForwardedReply
 from roost.gateway.forwarding.summary import summarize_json
@@ -34,8 +35,8 @@ def url_of(running: RunningGateway) -> str:
     return f"http://127.0.0.1:{running.http_port}"
 
 
-def progress(seconds: float) -> worker_pb2.GenerateResponse:
-    return worker_pb2.GenerateResponse(progress=worker_pb2.Progress(phase=worker_pb2.GENERATION_PHASE_LOADING, eta_s=seconds))
+def progress(seconds: float) -> worker_pb2.ForwardResponse:
+    return worker_pb2.ForwardResponse(progress=worker_pb2.Progress(phase=worker_pb2.GENERATION_PHASE_LOADING, eta_s=seconds))
 
 
 async def test_the_models_are_those_of_the_cluster(client: openai.AsyncOpenAI) -> None:
@@ -72,7 +73,7 @@ async def test_a_chat_is_passed_on_message_by_message(client: openai.AsyncOpenAI
         ],
     )
     assert (response.choices[0].message.role, response.choices[0].message.content) == ("assistant", HELLO)
-    sent = [(message.role, message.content, message.more_json) for message in worker.requests[0].messages]
+    sent = [(message.role, message.content, message.more) for message in worker.calls[0].prompt.messages]
     assert sent == [("system", "Be kind", ""), ("user", "Hi", '{"name": "Ada"}')]
     stream = await client.chat.completions.create(model="tiny", messages=[{"role": "user", "content": "Hi"}], stream=True)
     deltas = [chunk.choices[0].delta async for chunk in stream]
@@ -87,9 +88,9 @@ async def test_tool_calls_and_reasoning_pass_through(client: openai.AsyncOpenAI,
         {"tool_calls": [{"index": 0, "id": "c1", "type": "function", "function": {"name": "weather", "arguments": '{"in":'}}]},
         {"tool_calls": [{"index": 0, "function": {"arguments": '"Oslo"}'}}]},
     ]
-    tokens = [worker_pb2.Token(index=at, id=-1, delta_json=json.dumps(call)) for at, call in enumerate(calls)]
+    tokens = [token(**call) for call in calls]
     done = worker_pb2.Completion(finish_reason=worker_pb2.FINISH_REASON_TOOL_CALLS)
-    events = (*(worker_pb2.GenerateResponse(token=token) for token in tokens), worker_pb2.GenerateResponse(completion=done))
+    events = (*tokens, worker_pb2.ForwardResponse(completion=done))
     worker = await cluster.add_worker("a", WorkerScript(tokens=(), events=events))
     tools = [{"type": "function", "function": {"name": "weather", "parameters": {"type": "object"}}}]
     response = await client.chat.completions.create(
@@ -102,13 +103,12 @@ async def test_tool_calls_and_reasoning_pass_through(client: openai.AsyncOpenAI,
     assert message["tool_calls"] == [{"id": "c1", "type": "function", "function": function}]
     assert message["reasoning_content"] == "The weather is asked."
     assert response.choices[0].finish_reason == "tool_calls"
-    assert json.loads(worker.requests[0].chat_options_json) == {"tools": tools}
+    assert worker.calls[0].prompt.option_values() == {"tools": tools}
 
 
 async def test_filtered_output_is_not_reported_as_complete(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:
     done = worker_pb2.Completion(finish_reason=worker_pb2.FINISH_REASON_CONTENT_FILTER)
-    token = worker_pb2.Token(index=0, id=-1, text="Well")
-    events = (worker_pb2.GenerateResponse(token=token), worker_pb2.GenerateResponse(completion=done))
+    events = (token("Well"), worker_pb2.ForwardResponse(completion=done))
     await cluster.add_worker("a", WorkerScript(tokens=(), events=events))
     chat = await client.chat.completions.create(model="tiny", messages=[{"role": "user", "content": "?"}])
     assert (chat.choices[0].message.content, chat.choices[0].finish_reason) == ("Well", "content_filter")
@@ -117,14 +117,14 @@ async def test_filtered_output_is_not_reported_as_complete(client: openai.AsyncO
     assert (response.status, response.incomplete_details.reason) == ("incomplete", "content_filter")
 
 
-def with_logprobs(*texts: str) -> tuple[worker_pb2.GenerateResponse, ...]:
+def with_logprobs(*texts: str) -> tuple[worker_pb2.ForwardResponse, ...]:
     """Build a worker's tokens with logprobs."""
     entries = [
         {"token": text, "logprob": -0.5, "bytes": list(text.encode()), "top_logprobs": [{"token": "x", "logprob": -1}]} for text in texts
     ]
-    tokens = [worker_pb2.Token(index=at, text=one, delta_json=json.dumps({"logprobs": [entries[at]]})) for at, one in enumerate(texts)]
+    tokens = [token(text, logprobs=[entry]) for text, entry in zip(texts, entries, strict=True)]
     done = worker_pb2.Completion(finish_reason=worker_pb2.FINISH_REASON_LENGTH)
-    return (*(worker_pb2.GenerateResponse(token=token) for token in tokens), worker_pb2.GenerateResponse(completion=done))
+    return (*tokens, worker_pb2.ForwardResponse(completion=done))
 
 
 async def test_several_choices_are_generated_concurrently_each_with_an_id_and_a_seed(
@@ -133,7 +133,9 @@ async def test_several_choices_are_generated_concurrently_each_with_an_id_and_a_
     worker = await cluster.add_worker("a")
     full = await client.completions.create(model="tiny", prompt=["x", "y"], n=2, seed=7)
     assert [(choice.index, choice.text, choice.finish_reason) for choice in full.choices] == [(at, HELLO, "length") for at in range(4)]
-    sent = sorted((request.request_id, request.prompt, request.seed) for request in worker.requests)
+    sent = sorted(
+        (request.request_id, call.prompt, call.sampling.seed) for request, call in zip(worker.requests, worker.calls, strict=True)
+    )
     name = sent[0][0]
     assert sent == [(name, "x", 7), (f"{name}-1", "x", 8), (f"{name}-2", "y", 7), (f"{name}-3", "y", 8)]
     one = (await client.completions.create(model="tiny", prompt="x")).usage
@@ -174,7 +176,7 @@ async def test_a_chat_returns_logprobs(client: openai.AsyncOpenAI, cluster: Stan
     full = await client.chat.completions.create(model="tiny", messages=hello, logprobs=True, top_logprobs=1)
     stream = await client.chat.completions.create(model="tiny", messages=hello, logprobs=True, stream=True)
     pieces = [chunk.choices[0].logprobs async for chunk in stream]
-    assert [request.logprobs for request in worker.requests] == [1, 0]
+    assert [call.sampling.logprobs for call in worker.calls] == [1, 0]
     assert full.choices[0].message.content == " ab"
     assert full.choices[0].logprobs is not None
     for content in (full.choices[0].logprobs.content, [one for piece in pieces if piece for one in piece.content or ()]):
@@ -189,7 +191,7 @@ async def test_a_completion_returns_logprobs(client: openai.AsyncOpenAI, cluster
     assert received.top_logprobs == [{"x": -1, " a": -0.5}, {"x": -1, "b": -0.5}]
     stream = await client.completions.create(model="tiny", prompt="x", logprobs=0, stream=True)
     offsets = [chunk.choices[0].logprobs.text_offset async for chunk in stream if chunk.choices[0].logprobs]
-    assert ([request.logprobs for request in worker.requests], offsets) == ([1, 0], [[0], [2]])
+    assert ([call.sampling.logprobs for call in worker.calls], offsets) == ([1, 0], [[0], [2]])
 
 
 async def test_request_parameters_reach_the_worker(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:
@@ -198,9 +200,9 @@ async def test_request_parameters_reach_the_worker(client: openai.AsyncOpenAI, c
         model="tiny", prompt="x", max_tokens=9, temperature=0.5, top_p=0.9, seed=-2, stop=["a", "b"], presence_penalty=0.5,
         frequency_penalty=-0.5, extra_headers={"x-roost-priority": "7"},
     )  # fmt: skip
-    sent = worker.requests[0]
+    sent = worker.calls[0].sampling
     assert (sent.max_tokens, sent.temperature, sent.top_p, sent.seed, list(sent.stop)) == (9, 0.5, 0.9, 2**32 - 2, ["a", "b"])
-    assert (sent.presence_penalty, sent.frequency_penalty, sent.priority) == (0.5, -0.5, 7)
+    assert (sent.presence_penalty, sent.frequency_penalty, worker.requests[0].priority) == (0.5, -0.5, 7)
 
 
 @pytest.mark.parametrize(
@@ -224,8 +226,9 @@ async def test_request_parameters_reach_the_worker(client: openai.AsyncOpenAI, c
     ],
 )
 async def test_unsupported_parameters_that_affect_output_are_rejected_by_name(
-    running: RunningGateway, body: dict[str, object], field: str
+    running: RunningGateway, cluster: StandInCluster, body: dict[str, object], field: str
 ) -> None:
+    await cluster.add_worker("a")
     async with httpx.AsyncClient() as client:
         response = await client.post(f"{url_of(running)}/v1/completions", json={"model": "tiny", "prompt": "x", **body})
     assert (response.status_code, response.json()["error"]["param"]) == (400, field)
@@ -239,7 +242,10 @@ async def test_unsupported_parameters_that_affect_output_are_rejected_by_name(
         ("responses", {"input": [{}] * 10_001}),
     ],
 )
-async def test_nonsensical_input_is_rejected_with_a_short_message(running: RunningGateway, route: str, body: dict[str, object]) -> None:
+async def test_nonsensical_input_is_rejected_with_a_short_message(
+    running: RunningGateway, cluster: StandInCluster, route: str, body: dict[str, object]
+) -> None:
+    await cluster.add_worker("a")
     async with httpx.AsyncClient() as client:
         response = await client.post(f"{url_of(running)}/v1/{route}", json={"model": "tiny", **body})
     assert response.status_code == 400
@@ -311,9 +317,9 @@ async def test_a_cold_start_is_reported_in_sse_comments_that_clients_skip(runnin
 async def test_a_long_gap_between_tokens_is_filled_with_keepalives_for_proxies(
     running: RunningGateway, cluster: StandInCluster, route: str, fields: dict[str, str]
 ) -> None:
-    hello, world = (worker_pb2.GenerateResponse(token=worker_pb2.Token(index=at, id=1, text=text)) for at, text in enumerate(("a", "b")))
+    hello, world = token("a"), token("b")
     silence = tuple(progress(0) for _ in range(5))
-    done = worker_pb2.GenerateResponse(completion=worker_pb2.Completion(finish_reason=worker_pb2.FINISH_REASON_STOP))
+    done = worker_pb2.ForwardResponse(completion=worker_pb2.Completion(finish_reason=worker_pb2.FINISH_REASON_STOP))
     await cluster.add_worker("a", WorkerScript(tokens=(), events=(hello, *silence, world, *silence, done)))
     async with httpx.AsyncClient() as client:
         response = await client.post(f"{url_of(running)}/v1/{route}", json={"model": "tiny", "stream": True, **fields})
@@ -344,7 +350,7 @@ async def test_a_stream_survives_the_death_of_its_worker(client: openai.AsyncOpe
 
 
 async def test_a_failure_after_the_first_token_is_an_event_with_a_code(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:
-    broken = worker_pb2.GenerateResponse(token=worker_pb2.Token(index=0, id=1, text="Hello"))
+    broken = token("Hello")
     await cluster.add_worker(
         "a",
         WorkerScript(events=(broken,), tokens=(), rejection=None, ends_without_completion=True),
@@ -533,7 +539,7 @@ async def test_a_body_may_be_compressed(
     body = compress(json.dumps({"model": "tiny", "prompt": "Say hello"}).encode())
     async with httpx.AsyncClient(headers={"content-encoding": encoding}) as client:
         assert (await client.post(f"{url_of(running)}/v1/completions", content=body)).status_code == 200
-    assert worker.requests[0].prompt == "Say hello"
+    assert worker.calls[0].prompt == "Say hello"
 
 
 @pytest.mark.parametrize(
@@ -584,6 +590,6 @@ async def test_parameters_of_other_servers_keep_their_meaning(running: RunningGa
         assert response.status_code == 200
         compressed = await client.post(f"{url_of(running)}/v1/completions", content=gzip.compress(b"{}"))
         assert "compressed" in compressed.json()["error"]["message"]
-    sent = worker.requests[0]
-    assert (sent.prompt, sent.max_tokens, sent.top_k, sent.HasField("seed"), list(sent.stop)) == ("cut \ufffd", 0, 0, False, [])
-    assert (sent.repeat_penalty, sent.priority) == (1.5, 3)
+    sent = worker.calls[0].sampling
+    assert (worker.calls[0].prompt, sent.max_tokens, sent.top_k, sent.stop) == ("cut \ufffd", DEFAULT_MAX_TOKENS, 0, ())
+    assert (sent.repeat_penalty, worker.requests[0].priority) == (1.5, 3)

@@ -4,21 +4,29 @@ import json
 
 import httpx
 import pytest
+from engine_subjects import simulated_spec
 
-from roost.gateway.builtin.request import read_body, read_chat
 from roost.gateway.translation.responses_to_chat import translate_request
+from roost.relay.messages import HttpRequest
+from roost.relay.routes import CHAT
+from roost.worker.engines.in_process.request import read_call
+from roost.worker.engines.upstream.request_body import UpstreamBody
 
 HUGE = "9" * 400
 NUMBERS = ["temperature", "top_p", "presence_penalty", "frequency_penalty", "repeat_penalty", "top_k", "max_tokens", "n", "priority"]
+
+
+def read_chat(body):
+    return read_call(UpstreamBody(HttpRequest(CHAT.path, body), "m", simulated_spec()))
 
 
 def test_text_parts_stay_apart():
     def message(kind):
         return [{"role": "user", "content": [{"type": kind, "text": "total 12"}, {"type": kind, "text": "5 more"}]}]
 
-    assert read_chat({"model": "m", "messages": message("text")}).prompt.text == "total 12\n5 more"
+    assert read_chat(json.dumps({"model": "m", "messages": message("text")}).encode()).prompt.text == "total 12\n5 more"
     translated = translate_request(json.dumps({"model": "m", "input": message("input_text")}).encode())
-    assert read_chat(read_body(translated.body)).prompt.text == "total 12\n5 more"
+    assert read_chat(translated.body).prompt.text == "total 12\n5 more"
 
 
 @pytest.mark.parametrize("value", [HUGE, f"-{HUGE}", "1e999", "9" * 5000], ids=["huge", "negative", "infinite", "too long to parse"])

@@ -8,6 +8,7 @@ import grpc
 import pytest
 from client_peers import WorkerScript
 from gateways import gateway_for
+from one_call import http_request
 from unique_ports import free_port
 
 from roost.api.v1 import inference_pb2 as api
@@ -17,6 +18,7 @@ from roost.client.api_requests import chat_request
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.gateway.http.call import FullResponse
 from roost.gateway.requests.request import GatewayRequest, ServedRequest
+from roost.gateway.router.messages import Forward
 from roost.gateway.translation.from_chat import BadServerOutput
 from roost.gateway.translation.grpc_request import body_of, chat_fields
 from roost.gateway.translation.grpc_response import GrpcResponseWriter
@@ -72,14 +74,14 @@ async def test_the_calls_deadline_reaches_the_worker_and_ends_the_request(caller
 
 @pytest.mark.parametrize(("timeout_s", "cancelled_at", "expected"), [(None, 99, False), (10.1, 5, False), (10.1, 10, True)])
 def test_a_cancel_at_the_deadline_counts_as_a_timeout(timeout_s, cancelled_at, expected):
-    served = ServedRequest(GatewayRequest("grpc", "tiny", "Hi", "r", {"timeout_s": timeout_s}), "", 0.0)
+    served = ServedRequest(GatewayRequest("grpc", "tiny", Forward(http_request("Hi")), "r", {"timeout_s": timeout_s}), "", 0.0)
     assert served.is_at_deadline(cancelled_at) is expected
 
 
 async def test_an_error_without_a_class_has_the_gateways_reason(caller, cluster):
     await cluster.add_worker("a", WorkerScript(breaks_after=1))
     with pytest.raises(RemoteError) as caught:
-        await caller.chat("tiny", "Hi")
+        _ = [event async for event in caller.stream_chat("tiny", "Hi")]
     assert caught.value.reason == "GENERATION_INTERRUPTED"
     assert str(caught.value).count("ABORTED") == 1
 

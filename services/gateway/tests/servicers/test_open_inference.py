@@ -44,7 +44,7 @@ async def test_output_text_uses_the_same_encoding_as_the_input(stub: rpc.GRPCInf
     assert list(raw.raw_output_contents) == [packed("Hello, world")]
     written = await stub.ModelInfer(request("Say", is_raw=False))
     assert list(written.outputs[0].contents.bytes_contents) == [b"Hello, world"]
-    assert [sent.prompt for sent in worker.requests] == ["Say", "Say"]
+    assert [call.prompt for call in worker.calls] == ["Say", "Say"]
 
 
 async def test_a_failed_request_leaves_the_stream_open_for_the_others(
@@ -114,7 +114,7 @@ async def test_sampling_may_be_given_in_the_requests_parameters(stub: rpc.GRPCIn
     sent.parameters["max_tokens"].string_param = "7"
     sent.parameters["temperature"].double_param = 0.5
     await stub.ModelInfer(sent)
-    (received,) = worker.requests
+    [(_, received, _)] = worker.calls
     assert (received.max_tokens, received.temperature) == (7, 0.5)
 
 

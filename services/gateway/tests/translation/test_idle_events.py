@@ -4,7 +4,7 @@ import anthropic
 import httpx
 import openai
 import pytest
-from client_peers import WorkerScript
+from client_peers import WorkerScript, token
 
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.worker_state import CatalogueModel
@@ -20,9 +20,9 @@ from roost.v1 import worker_pb2
 
 HI = [{"role": "user", "content": "Hi"}]
 COMMENT = b": loading m\n\n"
-WAIT = (worker_pb2.GenerateResponse(progress={"phase": worker_pb2.GENERATION_PHASE_LOADING}),) * 5
-FIRST, SECOND = (worker_pb2.GenerateResponse(token={"index": at, "text": text}) for at, text in enumerate(["Hello", " world"]))
-END = worker_pb2.GenerateResponse(completion={"finish_reason": worker_pb2.FINISH_REASON_STOP})
+WAIT = (worker_pb2.ForwardResponse(progress={"phase": worker_pb2.GENERATION_PHASE_LOADING}),) * 5
+FIRST, SECOND = token("Hello"), token(" world")
+END = worker_pb2.ForwardResponse(completion={"finish_reason": worker_pb2.FINISH_REASON_STOP})
 WAITS = {"before": (*WAIT, FIRST, SECOND), "amid": (FIRST, *WAIT, SECOND), "both": (*WAIT, FIRST, *WAIT, SECOND)}
 
 

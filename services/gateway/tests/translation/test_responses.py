@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 import openai
 import pytest
-from client_peers import StandInCluster, WorkerScript
+from client_peers import StandInCluster, WorkerScript, token
 
 from roost.v1 import worker_pb2
 
@@ -17,9 +17,8 @@ Fields = Mapping[str, object]
 
 def streaming(*deltas: dict[str, object], reason: worker_pb2.FinishReason.ValueType) -> WorkerScript:
     """Script a worker that streams text and its extra fields."""
-    tokens = [worker_pb2.Token(index=at, text=str(one.pop("text", "")), delta_json=json.dumps(one)) for at, one in enumerate(deltas)]
-    done = worker_pb2.GenerateResponse(completion=worker_pb2.Completion(finish_reason=reason))
-    return WorkerScript(tokens=(), events=(*(worker_pb2.GenerateResponse(token=token) for token in tokens), done))
+    done = worker_pb2.ForwardResponse(completion=worker_pb2.Completion(finish_reason=reason))
+    return WorkerScript(tokens=(), events=(*(token(**delta) for delta in deltas), done))
 
 
 async def create(client: openai.AsyncOpenAI, **fields: object) -> dict[str, object]:
@@ -40,8 +39,8 @@ async def test_a_text_input_gets_a_response(client: openai.AsyncOpenAI, cluster:
     assert (response.output_text, response.status, response.instructions) == (HELLO, "incomplete", "Be kind")
     assert response.usage is not None
     assert response.usage.total_tokens == response.usage.input_tokens + response.usage.output_tokens > 0
-    sent = worker.requests[0]
-    assert [(message.role, message.content) for message in sent.messages] == [("system", "Be kind"), ("user", "Hi")]
+    [(chat, sent, _)] = worker.calls
+    assert [(message.role, message.content) for message in chat.messages] == [("system", "Be kind"), ("user", "Hi")]
     assert (sent.max_tokens, sent.temperature) == (5, 0)
 
 
@@ -73,7 +72,7 @@ async def test_reasoning_messages_and_function_calls_are_separate_items(client: 
         assert (call["type"], call["call_id"], call["name"], call["arguments"]) == ("function_call", "c1", "weather", '{"in":"Oslo"}')
         assert response["status"] == "completed"
     wanted = {"type": "function", "function": {"name": "weather", "parameters": {"type": "object"}}}
-    assert json.loads(worker.requests[0].chat_options_json) == {"tools": [wanted]}
+    assert worker.calls[0].prompt.option_values() == {"tools": [wanted]}
 
 
 async def test_a_conversation_is_translated_to_chat_messages(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:
@@ -86,7 +85,7 @@ async def test_a_conversation_is_translated_to_chat_messages(client: openai.Asyn
         {"type": "function_call_output", "call_id": "c1", "output": "rain"},
     ]
     await create(client, input=conversation)
-    sent = [(message.role, message.content, json.loads(message.more_json or "{}")) for message in worker.requests[0].messages]
+    sent = [(message.role, message.content, json.loads(message.more or "{}")) for message in worker.calls[0].prompt.messages]
     call = {"id": "c1", "type": "function", "function": {"name": "weather", "arguments": "{}"}}
     assert sent == [
         ("user", "Weather?", {}),
@@ -113,7 +112,10 @@ async def test_a_conversation_is_translated_to_chat_messages(client: openai.Asyn
         ({"extra_body": {"max_tokens": 3}}, "max_tokens"),
     ],
 )
-async def test_an_unsupported_or_invalid_field_is_rejected_by_name(client: openai.AsyncOpenAI, fields: Fields, field: str) -> None:
+async def test_an_unsupported_or_invalid_field_is_rejected_by_name(
+    client: openai.AsyncOpenAI, cluster: StandInCluster, fields: Fields, field: str
+) -> None:
+    await cluster.add_worker("a")
     with pytest.raises(openai.BadRequestError) as rejected:
         await create(client, **{"input": "x", **fields})
     assert rejected.value.param == field
@@ -129,9 +131,9 @@ async def test_a_later_request_can_refer_to_a_response_and_its_items(client: ope
     with pytest.raises(openai.NotFoundError):
         await client.responses.retrieve(first.id)
     third = await client.responses.create(model="tiny", input="3", previous_response_id=str(second["id"]))
-    assert [message.content for message in worker.requests[-1].messages] == ["1", HELLO, "2", HELLO, "3"]
+    assert [message.content for message in worker.calls[-1].prompt.messages] == ["1", HELLO, "2", HELLO, "3"]
     await create(client, input=[{"type": "item_reference", "id": third.output[0].id}, {"role": "user", "content": "4"}])
-    assert [(message.role, message.content) for message in worker.requests[-1].messages] == [("assistant", HELLO), ("user", "4")]
+    assert [(message.role, message.content) for message in worker.calls[-1].prompt.messages] == [("assistant", HELLO), ("user", "4")]
 
 
 async def test_tools_of_a_namespace_are_offered_flat_and_called_by_the_clients_names(
@@ -150,10 +152,10 @@ async def test_tools_of_a_namespace_are_offered_flat_and_called_by_the_clients_n
             ("function_call", "mcp__sky", "weather"),
             ("custom_tool_call", "mcp__sky", "patch"),
         ]
-    assert [tool["function"]["name"] for tool in json.loads(worker.requests[0].chat_options_json)["tools"]] == names
+    assert [tool["function"]["name"] for tool in worker.calls[0].prompt.option_values()["tools"]] == names
     outputs = [{"type": "function_call_output", "call_id": call["id"], "output": "ok"} for call in calls]
     await create(client, input=outputs, tools=tools, previous_response_id=response["id"])
-    assert [call["function"]["name"] for call in json.loads(worker.requests[-1].messages[1].more_json)["tool_calls"]] == names
+    assert [call["function"]["name"] for call in json.loads(worker.calls[-1].prompt.messages[1].more)["tool_calls"]] == names
 
 
 async def test_tools_that_the_clients_search_finds_are_offered_next(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:
@@ -166,7 +168,7 @@ async def test_tools_that_the_clients_search_finds_are_offered_next(client: open
     found = {"type": "tool_search_output", "call_id": "c1", "execution": "client", "tools": [TOOL]}
     await create(client, input=[found, {"type": "web_search_call", "id": "ws"}], tools=tools, previous_response_id=response["id"])
     sent = worker.requests[-1]
-    assert [tool["function"]["name"] for tool in json.loads(sent.chat_options_json)["tools"]] == ["tool_search", "weather"]
+    assert [tool["function"]["name"] for tool in worker.calls[-1].prompt.option_values()["tools"]] == ["tool_search", "weather"]
     assert [message.role for message in sent.messages] == ["user", "assistant", "tool"]
 
 
@@ -185,4 +187,4 @@ async def test_a_custom_tool_gets_its_input_as_text(client: openai.AsyncOpenAI, 
         assert isinstance(response["output"], list)
         assert [(item["type"], item["input"]) for item in response["output"]] == [("custom_tool_call", "a\nb")]
     await create(client, input=[{"type": "custom_tool_call_output", "call_id": "c1", "output": "ok"}], previous_response_id=response["id"])
-    assert json.loads(worker.requests[-1].messages[1].more_json)["tool_calls"][0]["function"] == call["function"]
+    assert json.loads(worker.calls[-1].prompt.messages[1].more)["tool_calls"][0]["function"] == call["function"]

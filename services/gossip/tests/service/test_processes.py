@@ -13,11 +13,11 @@ from fork_server import run
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
 
-from roost.client.client import RoostClient
 from roost.client.gossip import GossipClient, MemberStatus
 from roost.client.results import Plane
 from roost.cluster.errors import RoostError
 from roost.cluster.worker_state import Liveness
+from roost.gateway.text_client import TextClient
 
 from .processes import Cluster, cluster, epoch_of, status
 
@@ -29,7 +29,7 @@ ENTRY = '[models.{}]\nengine = "simulated"\nsource = "published"\nsize = "1GB"\n
 async def test_a_machine_that_dies_is_suspect_then_dead_and_back_with_a_new_epoch(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         for name in made.grpc:
-            async with RoostClient(made.grpc[name]) as client:
+            async with TextClient(made.grpc[name]) as client:
                 generation = await client.generate_text("sim-a", "Hello", max_tokens=3)
                 assert (len(generation.tokens), generation.decisions[-1].plane) == (3, Plane.GOSSIP)
         async with GossipClient(made.grpc["worker-1"]) as via:
@@ -37,7 +37,7 @@ async def test_a_machine_that_dies_is_suspect_then_dead_and_back_with_a_new_epoc
             await asyncio.gather(made.workers["worker-3"].kill(), made.sidecars["worker-3"].kill())
             await made.await_members("worker-1", status("worker-3", MemberStatus.SUSPECT))
             await made.await_members("worker-1", status("worker-3", MemberStatus.DEAD))
-            async with RoostClient(made.grpc["worker-2"]) as client:
+            async with TextClient(made.grpc["worker-2"]) as client:
                 assert {(await client.schedule("sim-a")).worker_id for _ in range(5)} <= {"worker-1", "worker-2"}
             port, grpc_port = made.port["worker-3"], made.grpc["worker-3"].rpartition(":")[2]
             await made.start("worker-3", port=port, grpc_port=grpc_port)
@@ -53,7 +53,7 @@ async def test_of_two_machines_that_die_at_once_both_are_suspect_and_then_dead(t
         await asyncio.gather(*(process.kill() for name in dying for process in (made.workers[name], made.sidecars[name])))
         await asyncio.gather(*(made.await_members("worker-1", status(name, MemberStatus.SUSPECT)) for name in dying))
         await asyncio.gather(*(made.await_members("worker-1", status(name, MemberStatus.DEAD)) for name in dying))
-        async with RoostClient(made.grpc["worker-2"]) as client:
+        async with TextClient(made.grpc["worker-2"]) as client:
             assert {(await client.schedule("sim-a")).worker_id for _ in range(5)} <= {"worker-1", "worker-2", "worker-3"}
 
 
@@ -65,7 +65,7 @@ async def test_sighup_reloads_a_sidecars_catalogue_and_kills_no_member(tmp_path:
         await made.sidecars["worker-1"].kill()
         await made.start("worker-1", port=port, grpc_port=grpc_port, extra=("--models", str(models)))
         sidecar = made.sidecars["worker-1"].process
-        async with RoostClient(made.grpc["worker-1"]) as client:
+        async with TextClient(made.grpc["worker-1"]) as client:
             assert "only-here" in {model.model.name for model in await client.models()}
             models.write_text("[models.broken")
             sidecar.send_signal(signal.SIGHUP)
@@ -84,7 +84,7 @@ async def test_worker_and_sidecar_fail_and_come_back_independently(tmp_path: Pat
     async with cluster(tmp_path, 2) as made:
         await made.workers["worker-2"].kill()
         await sees(made, "worker-1", "worker-2", Liveness.SUSPECT)
-        async with RoostClient(made.grpc["worker-1"]) as client:
+        async with TextClient(made.grpc["worker-1"]) as client:
             assert (await client.schedule("sim-a")).worker_id == "worker-1"
         await made.start_worker("worker-2")
         await made.await_live("worker-1", "worker-2")
@@ -106,7 +106,7 @@ async def test_an_operator_loads_unloads_and_drains_any_worker_through_any_sidec
     everybody = ["worker-1", "worker-2", "worker-3"]
     async with cluster(tmp_path, 3) as made:
         for via in everybody:
-            async with RoostClient(made.grpc[via]) as client:
+            async with TextClient(made.grpc[via]) as client:
                 await seen(client, is_busy=False)  # another sidecar's commands show here only after gossip
                 await client.load_model("sim-a", replicas=3)
                 assert await holders(client) == everybody  # a sidecar sees its own commands' effects immediately
@@ -125,7 +125,7 @@ async def test_an_operator_loads_unloads_and_drains_any_worker_through_any_sidec
                 await client.unload_model("sim-a", when_free=True)
 
 
-async def seen(client: RoostClient, *, is_busy: bool) -> None:
+async def seen(client: TextClient, *, is_busy: bool) -> None:
     """Wait until the sidecar sees a worker with a ready model, or sees none with a model and none draining."""
     async with asyncio.timeout(HANG_TIMEOUT_S), contextlib.aclosing(client.watch(0.05)) as states:
         async for state in states:
@@ -138,7 +138,7 @@ async def seen(client: RoostClient, *, is_busy: bool) -> None:
                 return
 
 
-async def holders(client: RoostClient) -> list[str]:
+async def holders(client: TextClient) -> list[str]:
     return [name for model in await client.models() if model.model.name == "sim-a" for name in model.ready_on]
 
 
@@ -155,7 +155,7 @@ async def test_admin_commands_work_through_a_sidecar(tmp_path: Path) -> None:
 
 async def test_a_worker_whose_sidecar_was_killed_is_named_and_the_others_execute_the_command(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
-        async with RoostClient(made.grpc["worker-1"]) as client:
+        async with TextClient(made.grpc["worker-1"]) as client:
             await client.load_model("sim-a", replicas=3)
             await made.sidecars["worker-3"].kill()
             with pytest.raises(RoostError) as rejected:  # the request is sent before the failure is detected
@@ -167,7 +167,7 @@ async def test_a_worker_whose_sidecar_was_killed_is_named_and_the_others_execute
 
 
 async def sees(made: Cluster, via: str, worker_id: str, wanted: Liveness) -> None:
-    async with asyncio.timeout(HANG_TIMEOUT_S), RoostClient(made.grpc[via]) as client, contextlib.aclosing(client.watch(0.05)) as states:
+    async with asyncio.timeout(HANG_TIMEOUT_S), TextClient(made.grpc[via]) as client, contextlib.aclosing(client.watch(0.05)) as states:
         async for state in states:
             if any(worker.state.node_id == worker_id and worker.liveness is wanted for worker in state.workers):
                 return
@@ -177,7 +177,7 @@ async def test_a_paused_worker_gets_no_new_work_until_it_resumes(tmp_path: Path)
     async with cluster(tmp_path, 2) as made:
         made.workers["worker-2"].process.send_signal(signal.SIGSTOP)
         await sees(made, "worker-1", "worker-2", Liveness.SUSPECT)
-        async with RoostClient(made.grpc["worker-1"]) as client:
+        async with TextClient(made.grpc["worker-1"]) as client:
             assert {(await client.schedule("sim-a")).worker_id for _ in range(5)} == {"worker-1"}
         await sees(made, "worker-1", "worker-2", Liveness.DEAD)
         made.workers["worker-2"].process.send_signal(signal.SIGCONT)

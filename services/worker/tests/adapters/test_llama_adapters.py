@@ -6,6 +6,7 @@ from contextlib import aclosing
 
 import pytest
 from engine_subjects import needs_xllamacpp
+from one_call import Token, run_on, text_request
 from server_worker import eventually, ready, worker_with
 from stub_hub import stub_hub
 from tiny_adapters import write_adapters
@@ -17,7 +18,7 @@ from roost.cluster.models.tiers import StorageTier
 from roost.cluster.replica import Replica
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.adapters import files
-from roost.worker.requests.generation import GenerationRequest, NumberedToken, StartedEvent
+from roost.worker.requests.generation import StartedEvent
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 PROMPT = "hello world and all the rest"
@@ -41,13 +42,13 @@ def serving(folder, text):
 
 
 async def complete(running, model, **fields):
-    request = GenerationRequest(**{"model": model, "prompt": "" if "chat" in fields else PROMPT, "max_tokens": 10, **fields})
-    return "".join([event.text async for event in running.runtime.generate(request) if isinstance(event, NumberedToken)])
+    request = text_request(**{"model": model, "prompt": "" if "chat" in fields else PROMPT, "max_tokens": 10, **fields})
+    return "".join([event.text async for event in run_on(running.runtime, request) if isinstance(event, Token)])
 
 
 async def post(running, model, path, **fields):
-    request = GenerationRequest(model=model, prompt="", http=HttpRequest(path, json.dumps({"temperature": 0, **fields}).encode()))
-    return json.loads(b"".join([event.body async for event in running.runtime.generate(request) if isinstance(event, HttpChunk)]))
+    request = text_request(model=model, prompt="", http=HttpRequest(path, json.dumps({"temperature": 0, **fields}).encode()))
+    return json.loads(b"".join([event.body async for event in run_on(running.runtime, request) if isinstance(event, HttpChunk)]))
 
 
 async def every_route(running, model):
@@ -118,7 +119,7 @@ async def test_each_adapter_has_a_fingerprint_of_its_own(tmp_path):
     async with serving(tmp_path, catalogue(tmp_path, ["a", "b"])) as running:
         found = set()
         for name in ("base", "a", "b", "a"):
-            events = running.runtime.generate(GenerationRequest(model=name, prompt=PROMPT, max_tokens=1))
+            events = run_on(running.runtime, text_request(model=name, prompt=PROMPT, max_tokens=1))
             found |= {event.fingerprint async for event in events if isinstance(event, StartedEvent)}
         assert len(found) == 3
 
@@ -129,11 +130,11 @@ async def test_an_adapter_added_by_a_reload_restarts_a_pinned_base_and_loses_no_
         await running.runtime.load("base", is_pinned=True)
         plain = await complete(running, "base", max_tokens=40)
         await reload(running, tmp_path, text)
-        async with aclosing(running.runtime.generate(GenerationRequest(model="base", prompt=PROMPT, max_tokens=40))) as events:
-            begun = await anext(event async for event in events if isinstance(event, NumberedToken))
+        async with aclosing(run_on(running.runtime, text_request(model="base", prompt=PROMPT, max_tokens=40))) as events:
+            begun = await anext(event async for event in events if isinstance(event, Token))
             others = asyncio.gather(*(complete(running, name, max_tokens=40) for name in ("new", "base") * 3))
             await eventually(lambda: running.runtime.core.cache.get(Replica("base")).is_outdated)
-            assert begun.text + "".join([event.text async for event in events if isinstance(event, NumberedToken)]) == plain
+            assert begun.text + "".join([event.text async for event in events if isinstance(event, Token)]) == plain
         texts = await others
         assert texts == [texts[0], plain] * 3
         assert texts[0] != plain
@@ -162,7 +163,7 @@ async def test_an_adapter_is_loaded_and_unloaded_by_name(tmp_path):
         await reload(running, tmp_path, text)
         await running.runtime.load("b")
         assert (ready(running), loaded_adapters(running)) == ({"base"}, {"a", "b"})
-        async with aclosing(running.runtime.generate(GenerationRequest(model="a", prompt=PROMPT))) as events:
+        async with aclosing(run_on(running.runtime, text_request(model="a", prompt=PROMPT))) as events:
             await anext(events)
             with pytest.raises(ModelInUse):
                 await running.runtime.unload("a")
@@ -206,11 +207,11 @@ async def test_an_adapter_is_downloaded_before_its_base_takes_any_memory(tmp_pat
     with stub_hub() as hub:
         hub.files["/remote.gguf"] = (tmp_path / "local.gguf").read_bytes()
         async with serving(tmp_path, text + entry("remote", f"{hub.address}/remote.gguf")) as running:
-            async with aclosing(running.runtime.generate(GenerationRequest(model="remote", prompt=PROMPT, max_tokens=10))) as events:
+            async with aclosing(run_on(running.runtime, text_request(model="remote", prompt=PROMPT, max_tokens=10))) as events:
                 await anext(events)
                 state = running.reporter.state()
                 assert (state.stored["remote"].tier, state.memory_used_bytes, dict(state.models)) == (StorageTier.FETCHING, 0, {})
-                remote = "".join([event.text async for event in events if isinstance(event, NumberedToken)])
+                remote = "".join([event.text async for event in events if isinstance(event, Token)])
             assert remote == await complete(running, "local")
 
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 import server_worker
+from one_call import Token, run_on, text_request
 from server_worker import complete, eventually, worker_with
 
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 pytestmark = pytest.mark.parametrize("preset", ["vllm", "sglang"])
 
@@ -39,8 +39,8 @@ async def served(running, model):
 
 
 async def forward(running, model, **fields):
-    request = GenerationRequest(model=model, prompt="", http=HttpRequest("/v1/completions", json.dumps({"prompt": "a", **fields}).encode()))
-    return json.loads(b"".join([event.body async for event in running.runtime.generate(request) if isinstance(event, HttpChunk)]))
+    request = text_request(model=model, prompt="", http=HttpRequest("/v1/completions", json.dumps({"prompt": "a", **fields}).encode()))
+    return json.loads(b"".join([event.body async for event in run_on(running.runtime, request) if isinstance(event, HttpChunk)]))
 
 
 async def test_adapters_load_on_demand_and_the_least_recently_used_is_unloaded(tmp_path, preset):
@@ -67,8 +67,8 @@ async def test_adapters_load_on_demand_and_the_least_recently_used_is_unloaded(t
 
 async def test_an_adapter_in_use_is_not_unloaded_for_another(tmp_path, preset):
     async with worker_with(tmp_path, base(tmp_path, preset, 1) + adapter(tmp_path, "a") + adapter(tmp_path, "b"), slots=4) as running:
-        async with aclosing(running.runtime.generate(GenerationRequest(model="a", prompt="hello"))) as events:
-            await anext(event async for event in events if isinstance(event, NumberedToken))
+        async with aclosing(run_on(running.runtime, text_request(model="a", prompt="hello"))) as events:
+            await anext(event async for event in events if isinstance(event, Token))
             waiting = asyncio.create_task(served(running, "b"))
             await eventually(lambda: running.runtime.core.slots.busy == 2)
             assert await served(running, "base") == (None, ["a"])

@@ -5,6 +5,7 @@ import math
 
 import pytest
 from engine_subjects import needs_xllamacpp
+from one_call import Token, run_on, text_request
 from recipe_makers import fitted_spec
 from server_worker import eventually, ready, worker_with
 from structlog.testing import capture_logs
@@ -13,7 +14,6 @@ from tiny_gguf import TINY_KINDS, write_tiny_gguf
 from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.replica import Replica
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
 TOKEN_BYTES = 2 * 256  # of KV cache
@@ -33,21 +33,21 @@ def memory_for(file, models, more_tokens):
 
 
 async def generate(running, model, prompt_tokens=2, max_tokens=3, **fields):
-    request = GenerationRequest(model=model, prompt=" ".join(["ba"] * prompt_tokens), max_tokens=max_tokens, **fields)
-    return [event.text async for event in running.runtime.generate(request) if isinstance(event, NumberedToken)]
+    request = text_request(model=model, prompt=" ".join(["ba"] * prompt_tokens), max_tokens=max_tokens, **fields)
+    return [event.text async for event in run_on(running.runtime, request) if isinstance(event, Token)]
 
 
 async def begin_answer(running, model, prompt_tokens, max_tokens, **fields):
     """Return the events that follow a response's first token."""
-    request = GenerationRequest(model=model, prompt=" ".join(["ba"] * prompt_tokens), max_tokens=max_tokens, **fields)
-    events = running.runtime.generate(request)
-    while not isinstance(await anext(events), NumberedToken):
+    request = text_request(model=model, prompt=" ".join(["ba"] * prompt_tokens), max_tokens=max_tokens, **fields)
+    events = run_on(running.runtime, request)
+    while not isinstance(await anext(events), Token):
         pass
     return events
 
 
 async def token_indexes(events):
-    return [event.index async for event in events if isinstance(event, NumberedToken)]
+    return [event.index async for event in events if isinstance(event, Token)]
 
 
 def cache(running, model):

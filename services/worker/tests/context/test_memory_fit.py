@@ -10,6 +10,7 @@ import tiny_gguf
 from engine_subjects import llama_server_spec, needs_xllamacpp
 from hypothesis import given
 from hypothesis import strategies as st
+from one_call import generate_on
 from recipe_makers import estimate_file_memory, fitted_spec
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_catalogue
@@ -202,7 +203,7 @@ async def test_a_real_model_uses_the_memory_it_is_charged(context_tokens: int, p
     entry = llama_server_spec(path, context_tokens=context_tokens, max_parallel=parallel)
     engine = build_engines(EngineContext(files=ModelStore(Catalogue(), path.parent)))["llama-server"]
     model = await engine.load(entry)
-    async with aclosing(model.generate("the quick brown fox " * 60, Sampling(max_tokens=2))) as events:
+    async with aclosing(generate_on(model, "the quick brown fox " * 60, Sampling(max_tokens=2))) as events:
         async for _ in events:
             pass
     status = Path(f"/proc/{model.pid}/status").read_text()  # noqa: ASYNC240 - one call

@@ -10,6 +10,7 @@ import pytest
 from engine_subjects import needs_xllamacpp
 from forced_pauses import pause_every
 from installed_servers import SEARCH_PATH
+from one_call import Token, run_on, text_request
 from recipe_makers import fitted_spec
 from server_worker import worker_with
 from structlog.testing import capture_logs
@@ -29,7 +30,7 @@ from roost.worker.engines.slots.leases import Slot
 from roost.worker.kvcache import admission
 from roost.worker.kvcache.table import SlotTable
 from roost.worker.recipes import options
-from roost.worker.requests.generation import CompletedEvent, GenerationRequest, NumberedToken
+from roost.worker.requests.generation import CompletedEvent
 from roost.worker.requests.resume_point import Generated
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
@@ -62,7 +63,7 @@ def prompt_fields(path, text):
 async def post(running, path, owner="", **fields):
     """Return a response's events, or the whole response as the only one, and what the worker has counted."""
     http = HttpRequest(path, json.dumps(fields).encode(), is_stream=bool(fields.get("stream")))
-    events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http, owner=owner))]
+    events = [event async for event in run_on(running.runtime, text_request(model="m", http=http, owner=owner))]
     chunks = [event for event in events if isinstance(event, HttpChunk)]
     body = b"".join(chunk.body for chunk in chunks)
     assert [chunk.status for chunk in chunks if chunk.status] == [200], body
@@ -119,8 +120,8 @@ SEEDED = {"max_tokens": 100, "temperature": 1.0, "seed": 7, "ignore_eos": True}
 
 
 async def generated_text(running, prompt, **fields):
-    request = GenerationRequest(model="m", max_tokens=100, temperature=1.0, seed=7, **prompt, **fields)
-    return [event async for event in running.runtime.generate(request) if isinstance(event, NumberedToken)]
+    request = text_request(model="m", max_tokens=100, temperature=1.0, seed=7, **prompt, **fields)
+    return [event async for event in run_on(running.runtime, request) if isinstance(event, Token)]
 
 
 def joined(tokens):
@@ -151,8 +152,8 @@ async def test_a_pause_does_not_change_what_a_seed_gives(tmp_path, short_segment
 async def test_a_seeded_stream_is_rerun_after_a_failover_and_continued_only_if_that_differs(tmp_path, short_segments, pauses):
     async def forwarded(path, **resumed):
         body = json.dumps({**prompt_fields(path, words(20)), **SEEDED, "stream": True}).encode()
-        request = GenerationRequest(model="m", http=HttpRequest(path, body, is_stream=True, can_continue=True), **resumed)
-        events = [event async for event in running.runtime.generate(request)]
+        request = text_request(model="m", http=HttpRequest(path, body, is_stream=True, can_continue=True), **resumed)
+        events = [event async for event in run_on(running.runtime, request)]
         chunks = [event for event in events if isinstance(event, HttpChunk)]
         results = [data for chunk in chunks for _, data in split_events(chunk.body) if data is not None]
         assert [chunk.status for chunk in chunks if chunk.status] == [200]
@@ -203,9 +204,9 @@ async def test_a_paused_response_is_the_one_that_was_not_paused(tmp_path, short_
 @pytest.mark.parametrize("kind", ["dense", "sliding-window", "hybrid"])
 async def test_a_paused_generation_over_grpc_has_the_same_tokens_and_counts(tmp_path, short_segments, kind):
     async def generate(prompt):
-        events = [event async for event in running.runtime.generate(GenerationRequest(model="m", max_tokens=150, **prompt))]
+        events = [event async for event in run_on(running.runtime, text_request(model="m", max_tokens=150, **prompt))]
         assert [type(event) for event in events].count(CompletedEvent) == 1
-        tokens = [(event.index, event.text) for event in events if isinstance(event, NumberedToken)]
+        tokens = [(event.index, event.text) for event in events if isinstance(event, Token)]
         return tokens, len(events), events[-1].prompt_tokens, events[-1].completion_tokens, events[-1].reason
 
     prompts = [{"prompt": words(50)}, {"chat": Chat((ChatMessage("user", words(50)),))}]
@@ -226,12 +227,12 @@ async def test_a_sampled_stream_that_cannot_be_continued_is_rerun_to_its_end(tmp
 
 async def test_a_generation_that_has_failed_over_is_rerun_to_its_end(tmp_path, short_segments):
     async with serving(tmp_path) as running:
-        request = GenerationRequest(model="m", prompt=words(50), max_tokens=150)
-        whole = [event async for event in running.runtime.generate(request) if isinstance(event, NumberedToken)]
+        request = text_request(model="m", prompt=words(50), max_tokens=150)
+        whole = [event async for event in run_on(running.runtime, request) if isinstance(event, Token)]
         sent = Generated(tuple(token.id for token in whole[:10]), "".join(token.text for token in whole[:10]), 10)
         sent = replace(sent, fingerprint=running.runtime.host.fingerprints()["m"])
         short_segments()
-        rest = [event async for event in running.runtime.generate(replace(request, generated=sent)) if isinstance(event, NumberedToken)]
+        rest = [event async for event in run_on(running.runtime, replace(request, generated=sent)) if isinstance(event, Token)]
     assert [token.text for token in rest] == [token.text for token in whole[10:]]
 
 
@@ -361,7 +362,7 @@ async def test_prompts_and_choices_that_do_not_fit_together_take_turns(tmp_path)
 async def test_a_request_takes_no_slot_that_the_server_has_given_to_several_choices(tmp_path):
     async with serving(tmp_path, trained=32_768) as running:
         body = json.dumps({**prompt_fields(CHAT, "ba"), "stream": True, "n": 3, "max_tokens": 5000}).encode()
-        choices = running.runtime.generate(GenerationRequest(model="m", http=HttpRequest(CHAT, body, is_stream=True)))
+        choices = run_on(running.runtime, text_request(model="m", http=HttpRequest(CHAT, body, is_stream=True)))
         while not isinstance(await anext(choices), HttpChunk):
             pass
         for seed in range(4):
@@ -374,7 +375,7 @@ async def test_a_paused_stream_does_not_go_on_with_other_weights(tmp_path, short
     async with serving(tmp_path, trained=16_384) as running:
         short_segments()
         body = json.dumps({**prompt_fields(CHAT, "ba"), "stream": True, "max_tokens": 400}).encode()
-        stream = running.runtime.generate(GenerationRequest(model="m", http=HttpRequest(CHAT, body, is_stream=True)))
+        stream = run_on(running.runtime, text_request(model="m", http=HttpRequest(CHAT, body, is_stream=True)))
         while not isinstance(await anext(stream), HttpChunk):
             pass
         TINY_KINDS["dense"](tmp_path / "new.gguf", only_words=True, seed=2).rename(tmp_path / "m.gguf")
@@ -393,7 +394,7 @@ async def test_a_paused_turn_that_is_cancelled_in_the_queue_is_still_reported(tm
         return True
 
     async def run(request):
-        return [event async for event in running.runtime.generate(request)]
+        return [event async for event in run_on(running.runtime, request)]
 
     async with serving(tmp_path) as running:
         short_segments()
@@ -402,7 +403,7 @@ async def test_a_paused_turn_that_is_cancelled_in_the_queue_is_still_reported(tm
         monkeypatch.setattr(core.slots.waits, "is_awaited", give_way)
         body = json.dumps({**prompt_fields(CHAT, words(1000)), "stream": True, "max_tokens": 400, "ignore_eos": True}).encode()
         hashes = hash_prompt(body)
-        task = asyncio.create_task(run(GenerationRequest(model="m", http=HttpRequest(CHAT, body, is_stream=True), hashes=hashes)))
+        task = asyncio.create_task(run(text_request(model="m", http=HttpRequest(CHAT, body, is_stream=True), hashes=hashes)))
         await is_queued.wait()
         assert core.slots.busy == 0
         task.cancel()
@@ -480,7 +481,7 @@ async def test_a_request_gets_the_cache_of_two_cancelled_ones_that_the_server_en
 async def error_for_prompt(running, count):
     http = HttpRequest(COMPLETIONS, json.dumps({"prompt": words(count)}).encode())
     try:
-        events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http))]
+        events = [event async for event in run_on(running.runtime, text_request(model="m", http=http))]
     except InvalidField as error:
         return error.problem
     return b"".join(event.body for event in events if isinstance(event, HttpChunk)).decode()
@@ -524,7 +525,7 @@ async def test_requests_survive_a_cache_that_fills_although_they_were_admitted(t
 async def test_a_short_request_runs_beside_an_answer_without_a_limit(tmp_path):
     async with serving(tmp_path, trained=32_768) as running:
         body = json.dumps({**prompt_fields(CHAT, "ba"), "stream": True}).encode()
-        endless = running.runtime.generate(GenerationRequest(model="m", http=HttpRequest(CHAT, body, is_stream=True)))
+        endless = run_on(running.runtime, text_request(model="m", http=HttpRequest(CHAT, body, is_stream=True)))
         while not isinstance(await anext(endless), HttpChunk):
             pass
         _, completed = await post(running, CHAT, **prompt_fields(CHAT, "da"), max_tokens=32_000, stop=["a", "e", "i", "o", "u"])

@@ -12,6 +12,7 @@ from engine_subjects import needs_xllamacpp
 from forced_pauses import pause_every
 from installed_servers import SEARCH_PATH
 from llama_meter import LlamaMeter, needs_meter
+from one_call import Token, run_on, text_request
 from scripted_gguf import QWEN_TEMPLATE, WRITE_TOOL, call_pieces, unique_words, write_reciter
 from server_worker import eventually, worker_with
 from structlog.testing import capture_logs
@@ -29,7 +30,6 @@ from roost.worker.engines.gguf.settings import checkpoint_spacing_of
 from roost.worker.engines.slots import claims, pool
 from roost.worker.engines.upstream.client import UpstreamClient
 from roost.worker.recipes import options
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 from roost.worker.requests.progress import RequestProgress
 from roost.worker.requests.resume_point import Generated
 
@@ -57,7 +57,7 @@ class Chat:
 
     async def _run(self, running):
         http = HttpRequest("/v1/chat/completions", json.dumps(self._fields).encode(), is_stream=self._fields["stream"])
-        async for event in running.runtime.generate(GenerationRequest(model="m", http=http, priority=self._level), self.progress):
+        async for event in run_on(running.runtime, text_request(model="m", http=http, priority=self._level), self.progress):
             self.body += event.body if isinstance(event, HttpChunk) else b""
         return event
 
@@ -205,7 +205,7 @@ async def test_text_does_not_give_way_on_a_server_whose_settings_have_changed(tm
 async def test_an_unstreamed_completion_has_the_ids_of_split_characters(tmp_path):
     async with serving(tmp_path, ["a1", "<0xC3>", "<0xA9>", "b1"]) as running:
         http = HttpRequest("/completion", json.dumps({"prompt": "x", "n_predict": 600, "return_tokens": True}).encode())
-        events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http))]
+        events = [event async for event in run_on(running.runtime, text_request(model="m", http=http))]
     response = json.loads(b"".join(event.body for event in events if isinstance(event, HttpChunk)))
     assert (response["content"], len(response["tokens"])) == ("a1\u00e9b1", response["tokens_predicted"])
 
@@ -293,10 +293,10 @@ async def test_a_call_that_outlasts_a_wait_lets_the_agent_run_beside_it(tmp_path
 async def test_a_response_that_has_failed_over_waits_for_no_call(tmp_path, meter, patient):
     body = json.dumps({"messages": [{"role": "user", "content": "x" * 1000}], "stream": True, **AGENT}).encode()
     http = HttpRequest("/v1/chat/completions", body, is_stream=True, can_continue=True)
-    resumed = GenerationRequest(model="m", http=http, generated=Generated(tokens=1, text=TEXT[0]))
+    resumed = text_request(model="m", http=http, generated=Generated(tokens=1, text=TEXT[0]))
     async with serving(tmp_path, SHORT_START, trained=8192) as running:
         first = await endless_call(running, meter)
-        async with aclosing(running.runtime.generate(resumed)) as events:
+        async with aclosing(run_on(running.runtime, resumed)) as events:
             async for event in events:
                 if isinstance(event, HttpChunk) and TEXT[2].encode() in event.body:
                     break
@@ -367,9 +367,9 @@ async def test_the_time_of_a_held_call_counts_as_decoding(tmp_path, meter, monke
         meter.set_pace(0.01)
         progress = RequestProgress()
         body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True, **AGENT}).encode()
-        request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=True))
+        request = text_request(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=True))
         monkeypatch.setattr(progress, "token", lambda *_: 0)  # as if nothing had been sent before the caller left
-        _ = [event async for event in running.runtime.generate(request, progress)]
+        _ = [event async for event in run_on(running.runtime, request, progress)]
     assert progress.running_status(0.0).phase is GenerationPhase.DECODE
 
 
@@ -481,17 +481,17 @@ async def test_a_presets_own_chat_template_is_kept(tmp_path, prompts):
 async def test_the_prompt_after_a_failover_is_what_was_generated(tmp_path, monkeypatch, prompts, template, start, is_forwarded):
     pause_every(monkeypatch, 13)
     words = ["Then", *TEXT]
-    request = GenerationRequest(model="m", chat=PlainChat((ChatMessage("user", "hi"),)), max_tokens=32_000)
+    request = text_request(model="m", chat=PlainChat((ChatMessage("user", "hi"),)), max_tokens=32_000)
     if is_forwarded:
         body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True}).encode()
-        request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=True, can_continue=True))
+        request = text_request(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=True, can_continue=True))
     async with serving(tmp_path, [*start, *words], template) as running:
         await Chat(running, max_tokens=1).task
         resumed = replace(request, generated=Generated(tokens=20, text="".join(words[:20])))
-        events = [event async for event in running.runtime.generate(resumed)]
+        events = [event async for event in run_on(running.runtime, resumed)]
     streamed = b"".join(event.body for event in events if isinstance(event, HttpChunk))
     texts = [choice["delta"].get("content") or "" for _, data in split_events(streamed) for choice in (data or {}).get("choices", ())]
-    texts += [event.text for event in events if isinstance(event, NumberedToken)]
+    texts += [event.text for event in events if isinstance(event, Token)]
     assert "".join(texts) == "".join(words[20:])
     assert prompts[1:] == [prompts[0] + "".join([*start, *words[:tokens]]) for tokens in (20, 33)]
 
@@ -512,10 +512,10 @@ async def test_a_retry_takes_over_a_stalled_call_that_has_a_random_seed(tmp_path
 
     body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True, "max_tokens": AGENT["max_tokens"]}).encode()
     http = HttpRequest("/v1/chat/completions", body, is_stream=True)
-    request = GenerationRequest(model="m", request_id="mine", generation_id=bytes(16), attempt=1, http=http)
+    request = text_request(model="m", request_id="mine", generation_id=bytes(16), attempt=1, http=http)
     async with serving(tmp_path, TEXT, PLAIN, PRESET) as running:
         monkeypatch.setattr(UpstreamClient, "call", stalled_call)
         with pytest.raises(HandedOver):
-            _ = [event async for event in running.runtime.generate(request)]
-        events = [event async for event in running.runtime.generate(replace(request, attempt=2))]
+            _ = [event async for event in run_on(running.runtime, request)]
+        events = [event async for event in run_on(running.runtime, replace(request, attempt=2))]
     assert (len(calls), events[-1].completion_tokens) == (1, len(TEXT) + 1)

@@ -7,6 +7,7 @@ import pytest
 from foreground import eventually
 from grpc.aio import AioRpcError
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import forward_request, kind_of
 from steered_engine import SteeredEngine
 from tiny_coordinator import TinyCoordinator, listening
 from worker_world import serving, settings_for
@@ -42,8 +43,8 @@ async def test_an_added_model_is_reported_and_served(models: Path) -> None:
         write(models, entry("a") + entry("b") + entry("added"))
         await running.reload()
         await until_catalogue(peer, "a", "added", "b")
-        request = worker_pb2.GenerateRequest(model="added", prompt="x", max_tokens=1)
-        assert [event async for event in stub.Generate(request, timeout=HANG_TIMEOUT_S)]
+        request = forward_request(model="added", prompt="x", max_tokens=1)
+        assert [event async for event in stub.Forward(request, timeout=HANG_TIMEOUT_S)]
         assert len(peer.streams) == 1
 
 
@@ -62,13 +63,13 @@ async def test_a_busy_model_that_was_removed_stays_until_its_requests_have_ended
     engine = SteeredEngine()
     async with serving(settings_for(models=models), engine) as (running, stub):
         engine.hold_tokens()
-        call = stub.Generate(worker_pb2.GenerateRequest(model="a", prompt="x", max_tokens=1), timeout=HANG_TIMEOUT_S)
+        call = stub.Forward(forward_request(model="a", prompt="x", max_tokens=1), timeout=HANG_TIMEOUT_S)
         events = aiter(call)
         await anext(events)
         write(models, entry("b"))
         await running.reload()
         engine.let_tokens()
-        assert [event.WhichOneof("event") async for event in events][-2:] == ["token", "completion"]
+        assert [kind_of(event) async for event in events][-3:] == ["token", "end", "completion"]
         await asyncio.to_thread(eventually, lambda: running.runtime.core.catalogue.names == ("b",))
         assert engine.memory_mb == 0
 

@@ -7,6 +7,7 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 from foreground import eventually
+from one_call import run_on, text_request
 from steered_engine import MB, SteeredEngine
 from tiny_gguf import write_tiny_gguf
 from worker_world import settings_for
@@ -20,7 +21,6 @@ from roost.worker.adapters.files import AdapterFiles
 from roost.worker.app import worker
 from roost.worker.control.catalogue.entry_check import EntryCheck
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.requests.generation import GenerationRequest
 
 BROKEN = {"threads": 13}
 
@@ -62,7 +62,7 @@ class Member:
         return {each.model: each.stage for each in self.user.receipt().changes}
 
     async def ask(self, name):
-        async with aclosing(self.runtime.generate(GenerationRequest(model=name, prompt="word", max_tokens=1))) as events:
+        async with aclosing(run_on(self.runtime, text_request(model=name, prompt="word", max_tokens=1))) as events:
             async for _ in events:
                 pass
         return self.engine.models[name].spec

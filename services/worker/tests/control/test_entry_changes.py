@@ -7,6 +7,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 
 import pytest
 from foreground import eventually
+from one_call import run_on, text_request
 from steered_engine import MB, SteeredEngine
 from tiny_gguf import write_tiny_gguf
 from worker_world import settings_for
@@ -14,7 +15,6 @@ from worker_world import settings_for
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, UnknownModel
 from roost.worker.app import worker
 from roost.worker.core.cache.residency import Stage
-from roost.worker.requests.generation import GenerationRequest
 
 BROKEN = 13  # as an entry's options.threads
 NAMES = "abc"
@@ -74,7 +74,7 @@ class Machine:
         await self.running.reload()
 
     async def ask(self, name, words=1):
-        async with aclosing(self.runtime.generate(GenerationRequest(model=name, prompt="word " * words, max_tokens=2))) as events:
+        async with aclosing(run_on(self.runtime, text_request(model=name, prompt="word " * words, max_tokens=2))) as events:
             async for _ in events:
                 await asyncio.sleep(0)
         return self.engine.models[name].spec

@@ -4,6 +4,7 @@ import asyncio
 import time
 
 import pytest
+from one_call import text_request
 from worker_world import World, generate, world
 
 from roost.cluster.errors import InvalidField
@@ -13,7 +14,6 @@ from roost.cluster.replica import Replica
 from roost.scheduler.admin.codec import command_to_wire
 from roost.scheduler.admin.commands import Command, LoadModel
 from roost.worker.control.schedulers.commands import CommandHandler
-from roost.worker.requests.generation import GenerationRequest
 
 
 async def fill(here: World, *, pins_b: bool = False) -> None:
@@ -116,4 +116,4 @@ async def test_the_first_of_two_schedulers_gets_the_free_memory_that_both_saw() 
 @pytest.mark.parametrize("spare", [("",), ("a",) * (MAX_NAMED_VICTIMS + 1)])
 def test_invalid_or_too_many_victim_names_are_rejected_by_field(spare: tuple[str, ...]) -> None:
     with pytest.raises(InvalidField, match="spare_copies"):
-        GenerationRequest("a", "one", spare_copies=spare)
+        text_request("a", "one", spare_copies=spare)

@@ -7,6 +7,7 @@ from pathlib import Path
 import grpc
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import forward_request, kind_of
 from steered_engine import SteeredEngine
 from tiny_coordinator import listening
 from tiny_sidecar import sidecar_listening
@@ -28,8 +29,8 @@ def models(tmp_path: Path) -> Path:
     return path
 
 
-def request(decision_id: str = "", max_tokens: int = 1, model: str = "a") -> worker_pb2.GenerateRequest:
-    return worker_pb2.GenerateRequest(model=model, prompt="x", max_tokens=max_tokens, decision_id=decision_id)
+def request(decision_id: str = "", max_tokens: int = 1, model: str = "a") -> worker_pb2.ForwardRequest:
+    return forward_request(model=model, prompt="x", max_tokens=max_tokens, decision_id=decision_id)
 
 
 async def test_the_first_report_is_full_and_has_the_catalogue(models: Path) -> None:
@@ -46,7 +47,7 @@ async def test_a_change_is_reported_immediately_and_a_heartbeat_after_the_interv
     async with listening() as (peer, port):
         async with serving(settings.model_copy(update={"coordinator_port": port}), SteeredEngine()) as (_, stub):
             await peer.until_reported(lambda report: report.sequence >= 3)
-            call = stub.Generate(request("decision-1"), timeout=HANG_TIMEOUT_S)
+            call = stub.Forward(request("decision-1"), timeout=HANG_TIMEOUT_S)
             assert len(await responses_of(call)) == 3
             await peer.until_reported(lambda report: list(report.loaded_models) == ["a"] and report.busy_slots == 0)
             assert peer.streams[0].outcomes() == ["decision-1"]
@@ -73,7 +74,7 @@ async def test_many_changes_are_coalesced_to_twenty_reports_a_second(models: Pat
         loop = asyncio.get_running_loop()
         started = loop.time()
         for number in range(60):
-            assert len(await responses_of(stub.Generate(request(f"decision-{number}"), timeout=HANG_TIMEOUT_S))) == 3
+            assert len(await responses_of(stub.Forward(request(f"decision-{number}"), timeout=HANG_TIMEOUT_S))) == 3
         await peer.until(lambda: len(peer.streams[0].outcomes()) == 60)
         took_s = loop.time() - started
         assert len(peer.streams[0].reports) <= took_s * 20 + 3
@@ -86,11 +87,11 @@ async def test_a_reconnect_sends_a_full_report_and_possibly_lost_outcomes(models
         world = serving(settings, SteeredEngine())
         running, stub = await world.__aenter__()
         await first.until_reported(lambda report: report.sequence >= 1)
-        assert len(await responses_of(stub.Generate(request("before"), timeout=HANG_TIMEOUT_S))) == 3
+        assert len(await responses_of(stub.Forward(request("before"), timeout=HANG_TIMEOUT_S))) == 3
         await first.until(lambda: first.streams[0].outcomes() == ["before"])
     try:
         # The worker keeps serving while the coordinator is down.
-        assert len(await responses_of(stub.Generate(request("while away"), timeout=HANG_TIMEOUT_S))) == 3
+        assert len(await responses_of(stub.Forward(request("while away"), timeout=HANG_TIMEOUT_S))) == 3
         async with listening(port) as (second, _):
             await second.until(lambda: bool(second.streams) and bool(second.streams[-1].reports))
             report = second.streams[-1].reports[0]
@@ -110,7 +111,7 @@ async def test_a_peer_that_supports_deltas_gets_them_after_a_full_report(models:
         async with serving(settings_for(models=models, coordinator_port=port), SteeredEngine()) as (running, stub):
             await peer.until_reported(lambda report: report.sequence >= 1)
             for model in ("a", "b", "a"):
-                assert len(await responses_of(stub.Generate(request(model=model), timeout=HANG_TIMEOUT_S))) == 3
+                assert len(await responses_of(stub.Forward(request(model=model), timeout=HANG_TIMEOUT_S))) == 3
             await peer.until_reported(lambda report: not report.busy_slots and report.cache.hits == 1)
             reports, reader = list(peer.streams[-1].reports), ReportReader()
             assert [report.base_sequence for report in reports] == [0, *(report.sequence for report in reports[:-1])]
@@ -122,7 +123,7 @@ async def test_a_peer_that_supports_deltas_gets_them_after_a_full_report(models:
 async def test_a_peer_without_delta_support_gets_full_reports(models: Path) -> None:
     async with listening() as (peer, port), serving(settings_for(models=models, coordinator_port=port), SteeredEngine()) as (_, stub):
         await peer.until_reported(lambda report: report.sequence >= 1)
-        assert len(await responses_of(stub.Generate(request(), timeout=HANG_TIMEOUT_S))) == 3
+        assert len(await responses_of(stub.Forward(request(), timeout=HANG_TIMEOUT_S))) == 3
         await peer.until_reported(lambda report: list(report.loaded_models) == ["a"])
         assert not any(report.base_sequence for report in peer.streams[-1].reports)
 
@@ -140,7 +141,7 @@ async def test_commands_are_executed_and_get_results(models: Path) -> None:
         assert (await peer.command(drain=coordinator_pb2.DrainCommand())).code == 0
         await peer.until_reported(lambda report: report.draining)
         with pytest.raises(grpc.aio.AioRpcError, match="draining"):
-            await responses_of(stub.Generate(request(), timeout=HANG_TIMEOUT_S))
+            await responses_of(stub.Forward(request(), timeout=HANG_TIMEOUT_S))
         assert (await peer.command(drain=coordinator_pb2.DrainCommand(resume=True))).code == 0
         await peer.until_reported(lambda report: not report.draining)
 
@@ -172,7 +173,7 @@ async def test_a_loading_model_is_reported_with_the_time_it_is_expected_to_take(
     engine = SteeredEngine()
     engine.hold_loads()
     async with listening() as (peer, port), serving(settings_for(models=models, coordinator_port=port), engine) as (_, stub):
-        call = stub.Generate(request(), timeout=HANG_TIMEOUT_S)
+        call = stub.Forward(request(), timeout=HANG_TIMEOUT_S)
         report = await peer.until_reported(lambda report: bool(report.models))
         (status,) = report.models
         assert (status.name, status.phase, status.queued) == ("a", messages_pb2.MODEL_PHASE_LOADING, 1)
@@ -190,14 +191,14 @@ async def test_stopping_reports_draining_finishes_running_requests_and_closes_th
         world = worker(settings_for(models=models, coordinator_port=port), {"simulated": engine})
         running = await world.__aenter__()
         async with grpc.aio.insecure_channel(running.address) as channel:
-            call = worker_pb2_grpc.WorkerStub(channel).Generate(request(), timeout=HANG_TIMEOUT_S)
+            call = worker_pb2_grpc.WorkerStub(channel).Forward(request(), timeout=HANG_TIMEOUT_S)
             reading = asyncio.ensure_future(responses_of(call))
             await peer.until_reported(lambda report: report.busy_slots == 1)
             stopping = asyncio.ensure_future(world.__aexit__(None, None, None))
             await peer.until_reported(lambda report: report.draining and report.busy_slots == 1)
             assert not peer.streams[0].is_over
             engine.let_tokens()
-            assert [event.WhichOneof("event") for event in await reading] == ["accepted", "token", "completion"]
+            assert [kind_of(event) for event in await reading] == ["accepted", "token", "completion"]
             await stopping
         last = peer.streams[0].reports[-1]
         assert (last.draining, last.busy_slots, last.queue_depth) == (True, 0, 0)
@@ -211,7 +212,7 @@ async def test_requests_that_outlast_the_drain_are_ended(models: Path) -> None:
     async with listening() as (peer, port):
         settings = settings_for(models=models, coordinator_port=port, drain_timeout_s=0.05)
         async with serving(settings, engine) as (_, stub):
-            reading = asyncio.ensure_future(responses_of(stub.Generate(request(), timeout=HANG_TIMEOUT_S)))
+            reading = asyncio.ensure_future(responses_of(stub.Forward(request(), timeout=HANG_TIMEOUT_S)))
             await peer.until_reported(lambda report: report.busy_slots == 1)
         with pytest.raises((grpc.aio.AioRpcError, asyncio.CancelledError)):
             await reading

@@ -6,7 +6,7 @@ import pytest
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec
 from roost.cluster.models.known_models import KnownModels
-from roost.worker.engines.openai.wire import listed_models
+from roost.worker.engines.openai.listing import listed_models
 
 REMOTE = ModelSpec("remote", "openai", "http://127.0.0.1:1/v1#m", context_tokens=0)
 LIMITED = ModelSpec("limited", "openai", REMOTE.source, context_tokens=100)

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import forward_request
 from steered_engine import SteeredEngine
 from tiny_coordinator import listening
 from tiny_sidecar import sidecar_listening
@@ -11,7 +12,7 @@ from unique_ports import free_port
 from worker_world import responses_of, serving, settings_for
 
 from roost.service.settings import BadSettings, parse_settings
-from roost.v1 import coordinator_pb2, worker_pb2, worker_pb2_grpc
+from roost.v1 import coordinator_pb2, worker_pb2_grpc
 from roost.worker.settings import WorkerSettings
 
 MODELS = '[models.a]\nengine = "simulated"\nsource = "published"\nsize = "40MB"\n'
@@ -25,8 +26,8 @@ def models(tmp_path: Path) -> Path:
 
 
 async def generate(stub: worker_pb2_grpc.WorkerAsyncStub, decision_id: str) -> None:
-    request = worker_pb2.GenerateRequest(model="a", prompt="x", max_tokens=1, decision_id=decision_id)
-    assert len(await responses_of(stub.Generate(request, timeout=HANG_TIMEOUT_S))) == 3
+    request = forward_request(model="a", prompt="x", max_tokens=1, decision_id=decision_id)
+    assert len(await responses_of(stub.Forward(request, timeout=HANG_TIMEOUT_S))) == 3
 
 
 async def test_a_worker_without_a_coordinator_reports_to_its_sidecar_and_announces_its_exit(models: Path) -> None:

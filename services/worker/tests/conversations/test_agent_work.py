@@ -8,6 +8,7 @@ import random
 import pytest
 from engine_subjects import needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import run_on, text_request
 from server_worker import worker_with
 from tiny_gguf import TINY_KINDS
 
@@ -19,7 +20,6 @@ from roost.worker.conversations import store
 from roost.worker.core.memory import resizer
 from roost.worker.engines.slots import saving
 from roost.worker.recipes import options
-from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 KINDS = ["dense", "sliding-window", "hybrid"]
@@ -52,7 +52,7 @@ async def ask(running, messages, tenant="", **fields):
     """Return the text of a greedy answer, and its usage."""
     body = json.dumps({"messages": messages, "max_tokens": 4, "temperature": 0, **fields}).encode()
     http = HttpRequest("/v1/chat/completions", body, is_stream="stream" in fields)
-    events = [each async for each in running.runtime.generate(GenerationRequest(model="m", http=http, owner=tenant or "t"))]
+    events = [each async for each in run_on(running.runtime, text_request(model="m", http=http, owner=tenant or "t"))]
     reply = b"".join(each.body for each in events if isinstance(each, HttpChunk))
     if "stream" in fields:
         timings = [data for _, data in split_events(reply) if data is not None][-1]["timings"]
@@ -111,7 +111,7 @@ async def test_a_retry_goes_on_from_a_cancelled_prefill_in_a_slot_that_was_anoth
 async def test_grpc_chats_share_their_system_prompt_too(tmp_path):
     async def ask_over_grpc(seed):
         chat = Chat(tuple(ChatMessage(each["role"], each["content"]) for each in (SYSTEM, said("user", 20, seed))))
-        return [each async for each in running.runtime.generate(GenerationRequest(model="m", chat=chat, max_tokens=4))][-1]
+        return [each async for each in run_on(running.runtime, text_request(model="m", chat=chat, max_tokens=4))][-1]
 
     async with serving(tmp_path, "hybrid") as running:
         first, *others = sorted(map(computed, await asyncio.gather(*map(ask_over_grpc, range(3)))), reverse=True)

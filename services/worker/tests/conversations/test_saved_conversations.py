@@ -23,19 +23,19 @@ from engine_subjects import needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH
 from local_cluster import LocalCluster
+from one_call import run_on, text_request
 from server_worker import eventually, worker_with
 from structlog.testing import capture_logs
 from tiny_encoders import write_tiny_projector
 from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
-from roost.cluster.prefix import hash_text
+from roost.cluster.prefix import hash_prompt
 from roost.cluster.replica import Replica
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.conversations import files, returns, store, transfer
 from roost.worker.conversations.saved import SavedConversation
 from roost.worker.engines.slots import calls as slot_calls
 from roost.worker.engines.slots import saving
-from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 PROGRAM = shutil.which("llama-server", path=SEARCH_PATH)
@@ -77,9 +77,11 @@ class Talk:
 
     async def ask(self, running, cache_peer="", *, is_background=False, **fields):
         body = json.dumps({"messages": self.messages, "max_tokens": 4, "temperature": 0, **fields}).encode()
-        request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body), owner=self.tenant, cache_peer=cache_peer)
-        request = replace(request, is_background=is_background, hashes=hash_text(str(each["content"]) for each in self.messages))
-        return json.loads(b"".join([event.body async for event in running.runtime.generate(request) if isinstance(event, HttpChunk)]))
+        request = text_request(model="m", http=HttpRequest("/v1/chat/completions", body), owner=self.tenant, cache_peer=cache_peer)
+        request = replace(
+            request, is_background=is_background, hashes=hash_prompt("".join(str(each["content"]) for each in self.messages).encode())
+        )
+        return json.loads(b"".join([event.body async for event in run_on(running.runtime, request) if isinstance(event, HttpChunk)]))
 
     async def turn(self, running, cache_peer="", **fields):
         """Take a turn, and return the share of the prompt that the server did not compute."""
@@ -120,8 +122,8 @@ async def test_an_error_on_a_restored_slot_costs_its_file_and_a_prefill(tmp_path
         await Talk(1).turn(running)
         before = list(stores[0])
         body = json.dumps({"messages": talk.messages, "max_tokens": 4, "stream": is_stream}).encode()
-        request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=is_stream))
-        completed = [event async for event in running.runtime.generate(request)][-1]
+        request = text_request(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=is_stream))
+        completed = [event async for event in run_on(running.runtime, request)][-1]
         assert (completed.completion_tokens, completed.cached_tokens) == (4, 0)
         assert len(before) == 1
         assert before[0] not in list(stores[0])

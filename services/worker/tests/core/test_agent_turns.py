@@ -1,13 +1,13 @@
 """Which model a worker evicts while an agent is in the middle of a task. Loads take 10 s, and time is an argument."""
 
 import pytest
+from one_call import text_request
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.replica import Replica
 from roost.worker.core.agent_tasks import TaskStep
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.worker_core import Capacity, WorkerCore
-from roost.worker.requests.generation import GenerationRequest
 
 CATALOGUE = "".join(f'[models.{name}]\nengine = "simulated"\nsource = "published"\nsize = "1GB"\n' for name in "abc")
 
@@ -17,7 +17,7 @@ def worker(spaces):
 
 
 def send(core, model, now, priority=0, **more):
-    return core.arrive(GenerationRequest(model, "Hi", priority=priority), now, step=TaskStep(b"Hi", model == "a"), **more)
+    return core.arrive(text_request(model, "Hi", priority=priority), now, step=TaskStep(b"Hi", model == "a"), **more)
 
 
 def load(core, model, now):

@@ -1,11 +1,11 @@
 """Progress updates for a request that has no token yet."""
 
+from one_call import text_request
 from steered_engine import catalogue_of
 
 from roost.worker.core.jobs import Job
 from roost.worker.core.request_status import MAX_FRACTION, GenerationPhase, RequestStatus, prefill_status, waiting_status
 from roost.worker.core.worker_core import Capacity, WorkerCore
-from roost.worker.requests.generation import GenerationRequest
 
 
 def core_of(memory_mb: int = 100) -> WorkerCore:
@@ -14,7 +14,7 @@ def core_of(memory_mb: int = 100) -> WorkerCore:
 
 
 def arrive(core: WorkerCore, model: str = "a", now: float = 0.0, priority: int = 0) -> Job:
-    return core.arrive(GenerationRequest(model=model, prompt="x", priority=priority), now)
+    return core.arrive(text_request(model=model, prompt="x", priority=priority), now)
 
 
 def test_a_request_waiting_for_its_model_gets_load_progress() -> None:

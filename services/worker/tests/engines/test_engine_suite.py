@@ -5,6 +5,7 @@ from contextlib import aclosing, suppress
 
 import pytest
 from engine_subjects import Subject, events_of, text_in, tokens_in
+from one_call import generate_on
 
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
@@ -12,7 +13,7 @@ from roost.worker.engines.interface import Engine, Finished, FinishReason, Gener
 
 
 async def generate_into(events: asyncio.Queue[object], model: LoadedModel, prompt: str, sampling: Sampling) -> None:
-    async with aclosing(model.generate(prompt, sampling)) as generation:
+    async with aclosing(generate_on(model, prompt, sampling)) as generation:
         async for event in generation:
             events.put_nowait(event)
 
@@ -82,7 +83,7 @@ async def test_an_unmatched_stop_string_removes_no_text(engine: Engine, subject:
 async def test_after_a_cancel_the_next_generations_work(engine: Engine, subject: Subject) -> None:
     model = await engine.load(subject.spec)
     for _ in range(model.max_parallel * 2):
-        async with aclosing(model.generate(subject.prompt, Sampling(max_tokens=200))) as events:
+        async with aclosing(generate_on(model, subject.prompt, Sampling(max_tokens=200))) as events:
             async for event in events:
                 if isinstance(event, GeneratedToken):
                     break
@@ -131,7 +132,7 @@ async def test_a_prompt_may_contain_any_character(engine: Engine, subject: Subje
 
 async def test_closing_a_model_ends_its_generations(engine: Engine, subject: Subject) -> None:
     model = await engine.load(subject.spec)
-    async with aclosing(model.generate(subject.prompt, Sampling(max_tokens=200))) as events:
+    async with aclosing(generate_on(model, subject.prompt, Sampling(max_tokens=200))) as events:
         await anext(events)
         await model.close()
         with suppress(EngineFailed):

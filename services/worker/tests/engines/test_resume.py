@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 from engine_subjects import GREEDY, SAMPLED, SETTINGS, Subject, events_of, resume_from, text_in, tokens_in
 
-from roost.cluster.errors import InvalidField
 from roost.cluster.fingerprints import WEIGHTS, parts_of
 from roost.worker.engines.interface import (
     Engine,
@@ -16,7 +15,6 @@ from roost.worker.engines.interface import (
     GenerationEvent,
     LoadedModel,
     PrefillDone,
-    Resume,
     ResumePolicy,
     Sampling,
 )
@@ -24,11 +22,6 @@ from roost.worker.engines.interface import (
 
 def because(events: list[GenerationEvent]) -> str:
     return next(event.approximate_because for event in events if isinstance(event, PrefillDone))
-
-
-def needs_ids(subject: Subject) -> None:
-    if subject.spec.engine == "openai":
-        pytest.skip("this engine reports no token ids")
 
 
 def needs_exactness(subject: Subject) -> None:
@@ -74,7 +67,7 @@ async def test_a_resumed_generation_can_be_resumed_again(engine: Engine, subject
 
 
 async def test_a_stop_string_that_spans_the_resume_point_ends_the_generation(engine: Engine, subject: Subject) -> None:
-    needs_ids(subject)
+    needs_exactness(subject)
     model = await engine.load(subject.spec)
     tokens = tokens_in(await events_of(model, subject.prompt, GREEDY))
     ends = "".join(token.text for token in tokens[4:7])
@@ -88,13 +81,13 @@ async def test_a_stop_string_that_spans_the_resume_point_ends_the_generation(eng
         assert rest[-1] == whole[-1]
 
 
-async def test_resuming_from_text_continues_the_numbering_and_is_marked_approximate(engine: Engine, subject: Subject) -> None:
+async def test_resuming_from_text_continues_the_numbering_and_is_approximate_on_a_server(engine: Engine, subject: Subject) -> None:
     model = await engine.load(subject.spec)
     whole = await events_of(model, subject.prompt, GREEDY)
     for cut in (1, 5, 15):
-        resume = replace(resume_from(tokens_in(whole)[:cut], model.fingerprint), ids=())
+        resume = resume_from(tokens_in(whole)[:cut], model.fingerprint)
         rest = await events_of(model, subject.prompt, GREEDY, resume)
-        assert "token ids" in because(rest)
+        assert bool(because(rest)) == (subject.spec.engine != "simulated")
         assert len(tokens_in(rest)) == 16 - cut
         assert isinstance(rest[-1], Finished)
 
@@ -108,14 +101,14 @@ async def test_the_prompt_token_count_excludes_resumed_output(engine: Engine, su
     whole = await events_of(model, subject.prompt, GREEDY)
     rest = await events_of(model, subject.prompt, GREEDY, resume_from(tokens_in(whole)[:8], model.fingerprint))
     # A server counts the resumed text as prompt, and may tokenize it differently than it was generated.
-    assert abs(prompt_tokens(rest) - prompt_tokens(whole)) <= (16 if subject.spec.engine == "openai" else 0)
+    assert abs(prompt_tokens(rest) - prompt_tokens(whole)) <= (0 if subject.spec.engine == "simulated" else 16)
 
 
 async def test_a_different_fingerprint_makes_a_resume_approximate(engine: Engine, subject: Subject) -> None:
     model = await engine.load(subject.spec)
     tokens = tokens_in(await events_of(model, subject.prompt, GREEDY))
     rest = await events_of(model, subject.prompt, GREEDY, resume_from(tokens[:5], f"{model.fingerprint};more=1"))
-    assert "more was 1 and is none" in because(rest)
+    assert ("more was 1 and is none" if subject.spec.engine == "simulated" else "continued") in because(rest)
     assert len(tokens_in(rest)) == len(tokens) - 5
 
 
@@ -126,23 +119,6 @@ async def test_resuming_a_complete_output_yields_only_the_finish_event(engine: E
     assert isinstance(first, PrefillDone)
     assert [event.reason for event in rest if isinstance(event, Finished)] == [FinishReason.LENGTH]
     assert len(rest) == 1
-
-
-async def test_invalid_token_ids_are_rejected(engine: Engine, subject: Subject) -> None:
-    needs_ids(subject)
-    model = await engine.load(subject.spec)
-    for unknown in (2**31 - 1, 1_000_000):
-        with pytest.raises(InvalidField, match=str(unknown)) as rejection:
-            await events_of(model, subject.prompt, GREEDY, Resume(2, (5, unknown), "", model.fingerprint))
-        assert rejection.value.field.startswith("generated.ids")
-    assert tokens_in(await events_of(model, subject.prompt, GREEDY))
-
-
-async def test_ids_from_other_weights_are_rejected_without_text(engine: Engine, subject: Subject) -> None:
-    model = await engine.load(subject.spec)
-    with pytest.raises(InvalidField) as rejection:
-        await events_of(model, subject.prompt, GREEDY, Resume(2, (5, 6), "", f"engine=x;{WEIGHTS}=other"))
-    assert rejection.value.field == "generated.text"
 
 
 async def test_resumed_and_new_generations_run_concurrently(engine: Engine, subject: Subject) -> None:

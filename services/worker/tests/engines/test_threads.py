@@ -5,12 +5,12 @@ import json
 import psutil
 import pytest
 from engine_subjects import needs_xllamacpp
+from one_call import Token, run_on, text_request
 from server_worker import complete, processes_of, stand_in, worker_with
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.replica import Replica
 from roost.service.process import cpu_limit
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 pytestmark = pytest.mark.slow
 
@@ -50,9 +50,7 @@ async def test_an_exact_model_gives_the_same_numbers_on_any_number_of_cores(tmp_
     entry, found = f'[models.m]\nsource = "path:{write_tiny_gguf(tmp_path / "m.gguf", trained=2048)}"\nexact = true', []
     for settings in ({"threads": 1}, {}, {"local_workers": 2}, {"threads": 2}):
         async with worker_with(tmp_path, entry, **settings) as running:
-            events = running.runtime.generate(GenerationRequest(model="m", prompt="the cat sat " * 90, max_tokens=6, logprobs=1))
-            found.append(
-                ([json.loads(each.delta) async for each in events if isinstance(each, NumberedToken)], loaded(running).fingerprint)
-            )
+            events = run_on(running.runtime, text_request(model="m", prompt="the cat sat " * 90, max_tokens=6, logprobs=1))
+            found.append(([json.loads(each.delta) async for each in events if isinstance(each, Token)], loaded(running).fingerprint))
     assert found[0] == found[1] == found[2]
     assert found[3][1] != found[0][1]

@@ -9,6 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import forward_request, texts_in
 from steered_engine import SteeredEngine
 from tiny_coordinator import TinyCoordinator, listening
 from unique_ports import free_port
@@ -60,16 +61,13 @@ async def workers(
         yield coordinator, made
 
 
-async def generate(here: WorkerHandle, generated: worker_pb2.Generated | None = None, *, attempt: int = 0) -> list[worker_pb2.Token]:
+async def generate(here: WorkerHandle, generated: worker_pb2.Generated | None = None, *, attempt: int = 0) -> list[str]:
     """Collect tokens until the generation ends or is migrated."""
-    request = worker_pb2.GenerateRequest(
-        model="a", prompt="the cat sat", max_tokens=TOKENS, generation_id=G, attempt=attempt, generated=generated
-    )
+    request = forward_request(model="a", prompt="the cat sat", max_tokens=TOKENS, generation_id=G, attempt=attempt, generated=generated)
     tokens = []
     try:
-        async for response in here.stub.Generate(request, timeout=HANG_TIMEOUT_S):
-            if response.HasField("token"):
-                tokens.append(response.token)  # noqa: PERF401  # keep the tokens from before the error
+        async for response in here.stub.Forward(request, timeout=HANG_TIMEOUT_S):
+            tokens += texts_in([response])
     except grpc.aio.AioRpcError as error:
         rejection = from_rpc_error(error)
         if not isinstance(rejection, HandedOver):
@@ -77,7 +75,7 @@ async def generate(here: WorkerHandle, generated: worker_pb2.Generated | None = 
     return tokens
 
 
-async def generate_until_drained(here: WorkerHandle) -> list[worker_pb2.Token]:
+async def generate_until_drained(here: WorkerHandle) -> list[str]:
     """Collect tokens from a worker that is drained mid-generation."""
     here.engine.hold_tokens()
     generating = asyncio.create_task(generate(here))
@@ -91,9 +89,10 @@ async def generate_until_drained(here: WorkerHandle) -> list[worker_pb2.Token]:
     return await generating
 
 
-def resume_point(tokens: list[worker_pb2.Token], by: str) -> worker_pb2.Generated:
-    ids = [token.id for token in tokens]
-    return worker_pb2.Generated(ids=ids, fingerprint="engine=steered;model=a", handed_over_s=0.01, handed_over_by=by)
+def resume_point(tokens: list[str], by: str) -> worker_pb2.Generated:
+    return worker_pb2.Generated(
+        text="".join(tokens), tokens=len(tokens), fingerprint="engine=steered;model=a", handed_over_s=0.01, handed_over_by=by
+    )
 
 
 async def rejection_of(here: WorkerHandle, generation_id: bytes) -> Exception:
@@ -110,7 +109,7 @@ async def test_a_generation_resumes_on_another_worker_from_the_retained_kv_cache
         tokens = await generate_until_drained(first)
         assert 0 < len(tokens) < TOKENS
         rest = await generate(second, resume_point(tokens, "worker-1"), attempt=1)
-        assert [token.index for token in (*tokens, *rest)] == list(range(TOKENS))
+        assert [*tokens, *rest] == [f" {index}" for index in range(TOKENS)]
         assert second.engine.kv_caches_used == 1
         assert isinstance(await rejection_of(first, G), StateGone)  # nobody else needs it
 

@@ -5,25 +5,24 @@ import asyncio
 import gguf
 import pytest
 from gpu_worker import CARD, SMALL_CARD, footprint, gpu_worker, holders, llama, pool, server
+from one_call import embedding_request, run_on, text_request
 from server_worker import complete, eventually, ready
 from stand_in_gpus import MB
 from tiny_encoders import write_tiny_bert
 from tiny_gguf import write_tiny_gguf
 
-from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed
 from roost.cluster.replica import Replica
-from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = pytest.mark.slow
 
 
 async def generate(running, model):
-    assert [event async for event in running.runtime.generate(GenerationRequest(model=model, prompt="hello", max_tokens=2))]
+    assert [event async for event in run_on(running.runtime, text_request(model=model, prompt="hello", max_tokens=2))]
 
 
 async def embed(running):
-    assert [event async for event in running.runtime.generate(GenerationRequest(model="embed", embedding=Embedding(("abc",))))]
+    assert [event async for event in run_on(running.runtime, text_request(model="embed", http=embedding_request("abc")))]
 
 
 def embedder(folder):
@@ -140,8 +139,8 @@ async def test_a_long_prompt_pushes_layers_off_the_gpu_until_it_has_faded(tmp_pa
         await generate(running, "m")
         first = running.runtime.core.cache.get(Replica("m")).option
         assert (first.tokens > 4096, first.offloaded_bytes) == (True, 0)
-        request = GenerationRequest(model="m", prompt="b" * (first.tokens + 100), max_tokens=1)
-        assert [event async for event in running.runtime.generate(request)]
+        request = text_request(model="m", prompt="b" * (first.tokens + 100), max_tokens=1)
+        assert [event async for event in run_on(running.runtime, request)]
         assert running.runtime.core.cache.get(Replica("m")).option.offloaded_bytes
         monkeypatch.setattr("roost.worker.core.memory.demand.MIN_FADE_S", 0.0)
         await generate(running, "m")

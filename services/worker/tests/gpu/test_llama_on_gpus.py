@@ -5,6 +5,7 @@ import os
 
 import pytest
 from gpu_worker import SMALL_CARD, footprint, gpu_worker, holders, llama, pool
+from one_call import Token, run_on, text_request
 from server_worker import complete, eventually, ready
 from stand_in_gpus import MB, gpu_uuid
 from structlog.testing import capture_logs
@@ -13,14 +14,13 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.errors import ModelLoadFailed, ModelTooLarge
 from roost.worker.gpu.discovery import OTHER_BUILD, find_gpus
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 pytestmark = pytest.mark.slow
 
 
 async def generate(running, model):
-    events = running.runtime.generate(GenerationRequest(model=model, prompt="hello", max_tokens=3))
-    assert [event async for event in events if isinstance(event, NumberedToken)]
+    events = run_on(running.runtime, text_request(model=model, prompt="hello", max_tokens=3))
+    assert [event async for event in events if isinstance(event, Token)]
 
 
 @pytest.mark.e2e
@@ -242,8 +242,8 @@ async def test_a_long_prompt_grows_the_context_without_running_out_of_gpu_memory
     async with gpu_worker(tmp_path, f'[models.long]\nsource = "path:{file}"\n' + llama("other", tmp_path, 16)) as running:
         for model in ("long", "other"):
             await generate(running, model)
-        events = running.runtime.generate(GenerationRequest(model="long", prompt="b" * 4200, max_tokens=3))
-        assert [event async for event in events if isinstance(event, NumberedToken)]
+        events = run_on(running.runtime, text_request(model="long", prompt="b" * 4200, max_tokens=3))
+        assert [event async for event in events if isinstance(event, Token)]
         assert ready(running) == {"long"}
         assert len(holders(gpus)[0]) == 1
         assert gpus.used(0) <= pool(running, 0).used_bytes

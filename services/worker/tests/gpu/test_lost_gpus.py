@@ -8,6 +8,7 @@ import os
 
 import pytest
 from gpu_worker import CARD, SMALL_CARD, gpu_worker, holders, llama, pool, preset, seen_by, server
+from one_call import Token, run_on, text_request
 from server_worker import complete, eventually
 from stand_in_gpus import MB
 from structlog.testing import capture_logs
@@ -16,7 +17,6 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.gpu_status import remedy_for
 from roost.worker.gpu.discovery import find_gpus
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 pytestmark = pytest.mark.slow
 
@@ -42,8 +42,8 @@ def _check_often(monkeypatch):
 
 
 async def generate(running, model):
-    events = running.runtime.generate(GenerationRequest(model=model, prompt="hello", max_tokens=3))
-    assert [event async for event in events if isinstance(event, NumberedToken)]
+    events = run_on(running.runtime, text_request(model=model, prompt="hello", max_tokens=3))
+    assert [event async for event in events if isinstance(event, Token)]
 
 
 def state_of(running):

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from gpu_worker import CARD, SMALL_CARD, gpu_worker, holders, server
+from one_call import Token, run_on, text_request
 from server_worker import eventually
 from stand_in_gpus import MB, StandInGpus
 from stub_hub import stub_hub
@@ -12,12 +13,11 @@ from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
 from roost.cluster.replica import Replica
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 
 async def generate(running, model="m", prompt="hello", **fields):
-    events = running.runtime.generate(GenerationRequest(model=model, prompt=prompt, max_tokens=3, **fields))
-    return "".join([event.text async for event in events if isinstance(event, NumberedToken)])
+    events = run_on(running.runtime, text_request(model=model, prompt=prompt, max_tokens=3, **fields))
+    return "".join([event.text async for event in events if isinstance(event, Token)])
 
 
 async def load_both(running, **options):

@@ -8,6 +8,7 @@ import signal
 import httpx
 import pytest
 from gpu_worker import CARD, gpu_worker, holders, preset, seen_by, server
+from one_call import Token, run_on, text_request
 from server_worker import eventually
 from stand_in_gpus import StandInGpus
 
@@ -16,7 +17,6 @@ from roost.cluster.memory.victims import Victims
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.models.single_servers import is_single_server
 from roost.cluster.replica import Replica, further_replicas
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 
 @pytest.fixture
@@ -25,8 +25,8 @@ def gpus(tmp_path, monkeypatch):
 
 
 async def ask(running, model="m", prompt="hello", **fields):
-    events = running.runtime.generate(GenerationRequest(model=model, prompt=prompt, **fields))
-    return json.loads("".join([event.text async for event in events if isinstance(event, NumberedToken)]))
+    events = run_on(running.runtime, text_request(model=model, prompt=prompt, **fields))
+    return json.loads("".join([event.text async for event in events if isinstance(event, Token)]))
 
 
 async def load_both(running, model="m", **options):

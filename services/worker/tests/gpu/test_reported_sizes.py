@@ -7,6 +7,7 @@ from dataclasses import replace
 import gguf
 import pytest
 from gpu_worker import SMALL_CARD, gpu_worker, llama
+from one_call import run_on, text_request
 from server_worker import complete
 from sparse_models import REAL_SHAPES, Shape, write_sparse_model
 from stand_in_gpus import MB
@@ -30,7 +31,6 @@ from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.memory import estimate_file_memory
 from roost.worker.recipes.recipe import recipe_for
 from roost.worker.recipes.reported import after_report
-from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = pytest.mark.slow
 GB = 10**9
@@ -89,7 +89,7 @@ async def test_a_load_that_the_estimate_gets_wrong_is_planned_again_before_it_al
     gpus = install_gpus(SMALL_CARD - 5 * MB, context_bytes=2 * MB)
     with capture_logs() as events:
         async with gpu_worker(tmp_path, llama("a", tmp_path, 30)) as running:
-            assert [event async for event in running.runtime.generate(GenerationRequest(model="a", prompt="hello", max_tokens=2))]
+            assert [event async for event in run_on(running.runtime, text_request(model="a", prompt="hello", max_tokens=2))]
             assert 10 * MB < gpus.used(0) <= running.runtime.core.cache.get(Replica("a")).footprint.gpu_bytes
     assert "load_replanned" in [each["event"] for each in events]
     assert not gpus.failures()

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from gpu_worker import CARD, SMALL_CARD, footprint, gpu_worker, holders, pool, preset, seen_by, server
+from one_call import run_on, text_request
 from server_worker import complete, eventually, processes_of, ready, stand_in
 from stand_in_gpus import MB, gpu_uuid
 from structlog.testing import capture_logs
@@ -11,7 +12,6 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.errors import ModelLoadFailed, ModelTooLarge
 from roost.worker.gpu.monitor import GpuMonitor
-from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = pytest.mark.slow
 with_and_without_pids = pytest.mark.parametrize("hides_pids", [False, True], ids=["visible pids", "hidden pids"])
@@ -365,7 +365,7 @@ async def test_a_changed_entry_does_not_get_the_measurements_of_the_process_that
     gpus = server_gpus(CARD)
     async with gpu_worker(tmp_path, server("a", tmp_path, 70) + server("b", tmp_path, 40)) as running:
         await complete(running, "a")
-        busy = running.runtime.generate(GenerationRequest(model="a", prompt="hello"))
+        busy = run_on(running.runtime, text_request(model="a", prompt="hello"))
         await anext(busy)
         (tmp_path / "models.toml").write_text(server("a", tmp_path, 10) + server("b", tmp_path, 40))
         await running.reload()

@@ -8,13 +8,13 @@ import pytest
 from gpu_worker import gpu_worker, holders
 from hang_timeout import HANG_TIMEOUT_S
 from hub_folders import GB, unsized
+from one_call import run_on, text_request
 from server_worker import complete, eventually, ready
 from stand_in_gpus import StandInGpus
 
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.replica import Replica
-from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = pytest.mark.slow
 
@@ -261,7 +261,7 @@ async def test_background_work_that_probably_fits_does_not_wait_for_a_restart(tm
     cards()
     async with worker(tmp_path, many(tmp_path)) as running:
         first = await ask(running, "a")
-        request = GenerationRequest(model="a", prompt="word " * 22_000, is_background=True)
+        request = text_request(model="a", prompt="word " * 22_000, is_background=True)
         async with asyncio.timeout(HANG_TIMEOUT_S):
-            assert [event async for event in running.runtime.generate(request)]
+            assert [event async for event in run_on(running.runtime, request)]
         assert (await ask(running, "a"))["pid"] == first["pid"]

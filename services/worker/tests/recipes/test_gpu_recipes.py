@@ -8,6 +8,7 @@ from gpu_worker import gpu_worker, pool
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
+from one_call import Token, run_on, text_request
 from stand_in_gpus import MB, StandInGpus
 from tiny_gguf import write_tiny_gguf
 
@@ -21,7 +22,6 @@ from roost.worker.recipes.file_facts import read_gguf
 from roost.worker.recipes.fit import fit_of
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.recipe import recipe_for
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 HOST_BYTES = 2000 * MB
 KINDS = {"dense": {}, "moe": {"experts": 16}, "window": {"window": 128}}
@@ -76,8 +76,8 @@ async def test_the_real_llama_cpp_loads_within_the_recipe_and_uses_most_of_it(  
     async with gpu_worker(tmp_path, f'[models.m]\nsource = "path:{model_file(kind, blocks)}"\n{keys}') as running:
         intended = []
         running.runtime.subscribe(lambda: intended.append(running.runtime.preparation.recipes.running.get(Replica("m"))))
-        events = running.runtime.generate(GenerationRequest(model="m", prompt="b" * 700, max_tokens=3))
-        assert [event async for event in events if isinstance(event, NumberedToken)]
+        events = run_on(running.runtime, text_request(model="m", prompt="b" * 700, max_tokens=3))
+        assert [event async for event in events if isinstance(event, Token)]
         recipe, cards = intended[-1], running.runtime.core.cache.get(Replica("m")).footprint.cards
         assert len(cards) == len(cards_mb)
         for card, size_bytes in zip(cards, recipe.spec.footprint.gpu_sizes, strict=True):

@@ -7,14 +7,13 @@ from pathlib import Path
 import grpc
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import forward_request
 from steered_engine import SteeredEngine
 from worker_world import serving, settings_for
 
 from roost.cluster.errors import NoCapacity
 from roost.service.process.request_memory import RequestMemory
 from roost.v1 import worker_pb2
-from roost.worker.requests.generation import GenerationRequest
-from roost.worker.requests.memory import RECEIVE_OVERHEAD, memory_of
 
 MODELS = '[models.a]\nengine = "simulated"\nsource = "published"\nsize = "40MB"\n'
 
@@ -26,12 +25,13 @@ def models(tmp_path: Path) -> Path:
     return path
 
 
-def request_bytes(characters: int, letter: str = "x") -> tuple[int, int]:
-    return memory_of(GenerationRequest("a", letter * characters))
+def request_bytes(size_bytes: int) -> tuple[int, int]:
+    """Return what a request holds, and what more it takes to receive it."""
+    return size_bytes + 10, 9 * size_bytes
 
 
 def test_requests_are_admitted_up_to_the_limit_and_at_least_one_always_is() -> None:
-    held = RequestMemory((RECEIVE_OVERHEAD + 3) * 10_000)
+    held = RequestMemory(120_000)
     with held.holding(*request_bytes(1_000_000)), pytest.raises(NoCapacity, match=r"request_memory"), held.holding(*request_bytes(1)):
         raise AssertionError
     with held.holding(*request_bytes(10_000)), held.holding(*request_bytes(10_000)):
@@ -43,19 +43,13 @@ def test_requests_are_admitted_up_to_the_limit_and_at_least_one_always_is() -> N
     assert held.bytes == 0
 
 
-def test_a_string_counts_by_its_size_in_memory() -> None:
-    assert 40_000 < request_bytes(10_000, "\N{OWL}")[0] < 41_000
-
-
 async def test_a_worker_rejects_prompts_beyond_its_request_memory(models: Path) -> None:
     engine = SteeredEngine()
     engine.hold_tokens()
-    async with serving(settings_for(models=models, request_memory=20_000_000, slots=8), engine) as (_, stub):
+    async with serving(settings_for(models=models, request_memory=10_000_000, slots=8), engine) as (_, stub):
 
-        def send(megabytes: int) -> grpc.aio.UnaryStreamCall[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse]:
-            return stub.Generate(
-                worker_pb2.GenerateRequest(model="a", prompt="x" * megabytes * 10**6, max_tokens=1), timeout=HANG_TIMEOUT_S
-            )
+        def send(megabytes: int) -> grpc.aio.UnaryStreamCall[worker_pb2.ForwardRequest, worker_pb2.ForwardResponse]:
+            return stub.Forward(forward_request(model="a", prompt="x" * megabytes * 10**6, max_tokens=1), timeout=HANG_TIMEOUT_S)
 
         first = send(2)
         await first.read()
@@ -78,11 +72,11 @@ async def test_a_rejected_request_is_freed_immediately(models: Path) -> None:
         gc.collect()
         gc.disable()
         try:
-            call = stub.Generate(worker_pb2.GenerateRequest(model="none", prompt="x" * 10**6), timeout=HANG_TIMEOUT_S)
+            call = stub.Forward(forward_request(model="none", prompt="x" * 10**6), timeout=HANG_TIMEOUT_S)
             with pytest.raises(grpc.aio.AioRpcError, match="'none'"):
                 await call.read()
             await asyncio.sleep(0)
-            held = sum(isinstance(each, worker_pb2.GenerateRequest) for each in gc.get_objects())
+            held = sum(isinstance(each, worker_pb2.ForwardRequest) for each in gc.get_objects())
         finally:
             gc.enable()
         assert held <= 1  # the caller's own

@@ -13,7 +13,7 @@ from roost.service.auth.roles import Role
 from roost.service.auth.tenants import Tenants
 from roost.v1 import worker_pb2
 from roost.worker.requests.tenancy import TenantResolver
-from roost.worker.rpc.codec import forward_request_from_wire, generation_request_from_wire
+from roost.worker.rpc.codec import forward_request_from_wire
 
 GATEWAY, SHOP = Caller(Role.GATEWAY, "gateway"), Caller(Role.CLIENT, "sam", tenant="shop")
 STRANGER = Caller(Role.CLIENT)  # another account, without a credential
@@ -22,10 +22,9 @@ STRANGER = Caller(Role.CLIENT)  # another account, without a credential
 def decoded(identity, resolver=None, **fields):
     def call():
         caller.set(identity)
-        wire = worker_pb2.GenerateRequest(model="m", prompt="x", **fields)
+        wire = worker_pb2.RequestEnvelope(model="m", **fields)
         share = (resolver or TenantResolver(None)).resolve(wire)
-        assert forward_request_from_wire(worker_pb2.ForwardRequest(envelope=wire), share).tenant == (share and share.tenant)
-        return generation_request_from_wire(wire, None, share)
+        return forward_request_from_wire(worker_pb2.ForwardRequest(envelope=wire), share)
 
     return contextvars.copy_context().run(call)
 
@@ -87,7 +86,7 @@ def test_a_stated_value_out_of_range_is_rejected_by_name(field, value):
 def owner(identity, **fields):
     def call():
         caller.set(identity)
-        return TenantResolver(None).owner(worker_pb2.GenerateRequest(**fields))
+        return TenantResolver(None).owner(worker_pb2.RequestEnvelope(**fields))
 
     return contextvars.copy_context().run(call)
 

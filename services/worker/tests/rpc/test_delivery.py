@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import kind_of, text_request, texts_in
 from worker_world import World, world
 
 from roost.cluster.errors import HandedOver, NoCapacity, ReaderStalled, StaleAttempt
@@ -15,7 +16,6 @@ from roost.v1 import messages_pb2, worker_pb2
 from roost.worker.control.restarts.drain import finish_requests
 from roost.worker.engines.interface import ResumePolicy
 from roost.worker.execution.kv_transfer import KvTransfer
-from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.resume_point import Generated
 from roost.worker.rpc.delivery import EXPORT_TIMEOUT_S, PROGRESS_INTERVAL_S, Deliveries
 
@@ -26,7 +26,7 @@ G = b"g" * 16
 class Reader:
     """A client that consumes responses until the test stops it."""
 
-    responses: list[worker_pb2.GenerateResponse] = field(default_factory=list)
+    responses: list[worker_pb2.ForwardResponse] = field(default_factory=list)
     grown: asyncio.Event = field(default_factory=asyncio.Event)
     reads: asyncio.Event = field(default_factory=asyncio.Event)
     stops_after: int = 1_000_000
@@ -35,7 +35,7 @@ class Reader:
     def __post_init__(self) -> None:
         self.reads.set()
 
-    async def take(self, response: worker_pb2.GenerateResponse) -> None:
+    async def take(self, response: worker_pb2.ForwardResponse) -> None:
         self.writes_at_once += 1
         assert self.writes_at_once == 1
         try:
@@ -49,7 +49,7 @@ class Reader:
 
     @property
     def kinds(self) -> list[str]:
-        return [response.WhichOneof("event") or "" for response in self.responses]
+        return [kind_of(response) or "" for response in self.responses]
 
     async def until(self, holds: Callable[[], bool]) -> None:
         async with asyncio.timeout(HANG_TIMEOUT_S):
@@ -71,7 +71,7 @@ class Post:
 
     def begin(self, stops_after: int = 1_000_000, **fields: object) -> tuple[asyncio.Task[None], Reader]:
         reader = Reader(stops_after=stops_after)
-        request = GenerationRequest(model="a", prompt="one two three", **fields)  # type: ignore[arg-type]
+        request = text_request(model="a", prompt="one two three", **fields)  # type: ignore[arg-type]
         return asyncio.create_task(self.deliveries.deliver(request, reader.take)), reader
 
     async def pass_time(self, seconds: float) -> None:
@@ -145,7 +145,7 @@ async def test_a_token_waits_for_a_progress_message_being_sent() -> None:
         await here.pass_time(0.0)
         reader.reads.set()
         await task
-        assert reader.kinds == ["accepted", "started", "progress", "token", "token", "completion"]
+        assert reader.kinds == ["accepted", "started", "progress", "token", "token", "end", "completion"]
 
 
 async def test_a_stalled_reader_loses_its_slot_after_the_timeout() -> None:
@@ -228,15 +228,11 @@ async def test_a_migrated_stream_exports_its_kv_cache_and_can_resume_from_it_on_
         with pytest.raises(HandedOver):
             await task
         here.here.runtime.core.drain(resume=True)
-        sent = [response.token for response in reader.responses if response.WhichOneof("event") == "token"]
-        before = Generated(
-            ids=tuple(token.id for token in sent), fingerprint="engine=steered;model=a", handed_over_s=0.1, handed_over_by="worker-1"
-        )
+        sent = texts_in(reader.responses)
+        before = Generated("".join(sent), len(sent), fingerprint="engine=steered;model=a", handed_over_s=0.1, handed_over_by="worker-1")
         task, reader = here.begin(max_tokens=5, generation_id=G, attempt=1, generated=before)
         await task
-        assert [response.token.index for response in reader.responses if response.WhichOneof("event") == "token"] == list(
-            range(len(sent), 5)
-        )
+        assert sent + texts_in(reader.responses) == [f" {index}" for index in range(5)]
         assert engine.kv_caches_used == 1
         assert here.here.count("roost_migration_pause_seconds_count", model="a", by="state") == 1
         assert here.states.free_bytes == 1_000
@@ -262,7 +258,7 @@ async def test_a_draining_worker_finishes_a_tool_call_instead_of_migrating_it():
         engine = here.here.engine
         engine.delta = '{"tool_calls": []}'
         engine.hold_tokens()
-        task, reader = here.begin(max_tokens=3, generation_id=G)
+        task, reader = here.begin(max_tokens=3, temperature=1.0, generation_id=G)
         engine.let_one_token()
         await reader.until(lambda: "token" in reader.kinds)
         here.here.runtime.core.drain(resume=False, until=0.0)
@@ -292,7 +288,7 @@ async def test_a_stopping_worker_waits_for_an_answer_that_cannot_move(delta, pee
         engine = here.here.engine
         engine.delta = delta
         engine.hold_tokens()
-        task, reader = here.begin(max_tokens=3, generation_id=G)
+        task, reader = here.begin(max_tokens=3, temperature=1.0, generation_id=G)
         engine.let_one_token()
         await reader.until(lambda: "token" in reader.kinds)
         stopping = asyncio.create_task(finish_requests(here.here.runtime, list_peers, move_after_s=0.0, finish_s=1e12))
@@ -362,14 +358,14 @@ async def test_a_newer_attempt_is_rejected_with_a_retry_delay_if_the_older_run_d
     async with post() as here:
         stuck = asyncio.Event()
 
-        async def never_ends(_response: worker_pb2.GenerateResponse) -> None:
+        async def never_ends(_response: worker_pb2.ForwardResponse) -> None:
             while not stuck.is_set():
                 try:
                     await stuck.wait()
                 except asyncio.CancelledError:
                     continue
 
-        request = GenerationRequest(model="a", prompt="x", generation_id=G)
+        request = text_request(model="a", prompt="x", generation_id=G)
         older = asyncio.create_task(here.deliveries.deliver(request, never_ends))
         await here.here.until(lambda: here.here.runtime.core.slots.unfinished > 0)
         try:

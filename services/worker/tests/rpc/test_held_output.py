@@ -4,9 +4,9 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from one_call import text_request
 
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.progress import RequestProgress
 from roost.worker.rpc import held_output
 
@@ -24,7 +24,7 @@ async def test_all_responses_share_one_bound(monkeypatch):
             if meanwhile is not None:
                 await meanwhile
 
-        request = GenerationRequest(model="m", http=HttpRequest("/v1/completions", b"{}", is_stream=True), is_background=True)
+        request = text_request(model="m", http=HttpRequest("/v1/completions", b"{}", is_stream=True), is_background=True)
         stream = SimpleNamespace(request=request, progress=RequestProgress(), is_holding=True, ended_by=None)
         stream.progress.job = Mock()
         return len([each async for each in held.pass_on(events(), stream)])
@@ -42,7 +42,7 @@ async def test_all_responses_share_one_bound(monkeypatch):
 async def test_a_request_that_starts_again_after_each_stop_must_finish_even_if_it_has_sent_text(prefers_rerun):
     held = held_output.HeldOutput(Mock(), lambda chunk: len(chunk.body))
     http = HttpRequest("/v1/completions", b"{}", is_stream=True, can_continue=True)
-    request = GenerationRequest(model="m", http=http, is_background=True, generation_id=b"x" * 16)
+    request = text_request(model="m", http=http, is_background=True, generation_id=b"x" * 16)
 
     async def events(progress):
         for _ in range(2 * held_output.MIN_SENT_TOKENS):

@@ -7,6 +7,7 @@ import sys
 from contextlib import asynccontextmanager
 
 import pytest
+from one_call import run_on, text_request
 from server_worker import STAND_IN, complete, eventually, processes_of, stand_in, worker_with
 from unique_ports import free_port
 
@@ -14,7 +15,7 @@ from roost.cluster.errors import EngineFailed, HandedOver
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.engines.command import engine, model
 from roost.worker.engines.upstream import server as upstream_server
-from roost.worker.requests.generation import CompletedEvent, GenerationRequest
+from roost.worker.requests.generation import CompletedEvent
 
 pytestmark = pytest.mark.slow
 QUICK_CHECKS = "options.check_timeout_s = 2\noptions.stop_timeout_s = 0.1"
@@ -57,8 +58,8 @@ async def generate(running, prompt, *, is_stream=True, may_move=True):
 
 
 async def completes(running, may_move, **fields):
-    request = GenerationRequest(model="a", generation_id=os.urandom(16) if may_move else b"", **fields)
-    events = [event async for event in running.runtime.generate(request)]
+    request = text_request(model="a", generation_id=os.urandom(16) if may_move else b"", **fields)
+    events = [event async for event in run_on(running.runtime, request)]
     return isinstance(events[-1], CompletedEvent) and not any(isinstance(event, HttpChunk) and event.status >= 400 for event in events)
 
 

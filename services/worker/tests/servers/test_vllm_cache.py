@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 from installed_servers import is_alive
+from one_call import Token, run_on, text_request
 from server_worker import complete, eventually, worker_with
 from structlog.testing import capture_logs
 from vllm_stand_in import CONFIG, StandInVllm
@@ -20,7 +21,6 @@ from roost.placement.queueing.fairness import Tenant
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.engines.command.vllm import cache_server, spare_child
 from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 from roost.worker.settings import WorkerSettings
 
 
@@ -40,8 +40,8 @@ def caching(vllm, catalogue=None):
 
 
 async def server_of(running, model, tenant=None):
-    events = running.runtime.generate(GenerationRequest(model=model, prompt="hello", tenant=tenant and Tenant(tenant), owner=tenant or ""))
-    return json.loads("".join([event.text async for event in events if isinstance(event, NumberedToken)]))
+    events = run_on(running.runtime, text_request(model=model, prompt="hello", tenant=tenant and Tenant(tenant), owner=tenant or ""))
+    return json.loads("".join([event.text async for event in events if isinstance(event, Token)]))
 
 
 async def salt_after_swap(running, model):

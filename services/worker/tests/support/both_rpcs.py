@@ -3,6 +3,7 @@
 import json
 
 from engine_subjects import openai_spec
+from one_call import generate_on
 
 from roost.cluster.errors import EngineFailed, InvalidField
 from roost.relay.messages import HttpChunk, HttpRequest
@@ -12,7 +13,7 @@ from roost.worker.engines.upstream.request_body import UpstreamBody
 
 
 def generate(model, request_id=""):
-    return model.generate("x", Sampling(max_tokens=5, request_id=request_id))
+    return generate_on(model, "x", Sampling(max_tokens=5, request_id=request_id))
 
 
 def forward(model, request_id="", *, is_stream=True):

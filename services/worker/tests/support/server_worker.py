@@ -8,9 +8,9 @@ from pathlib import Path
 
 import psutil
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import Token, run_on, text_request
 
 from roost.worker.app import worker
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 from roost.worker.settings import WorkerSettings
 
 STAND_IN = str(Path(__file__).with_name("stand_in_server.py"))
@@ -45,8 +45,8 @@ def worker_with(folder, catalogue, **settings):
 
 
 async def complete(running, model, prompt="hello"):
-    events = running.runtime.generate(GenerationRequest(model=model, prompt=prompt))
-    return "".join([event.text async for event in events if isinstance(event, NumberedToken)])
+    events = run_on(running.runtime, text_request(model=model, prompt=prompt))
+    return "".join([event.text async for event in events if isinstance(event, Token)])
 
 
 def ready(running):

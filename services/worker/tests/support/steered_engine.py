@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.chat import Prompt, text_of_prompt
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
+from roost.cluster.fingerprints import describe_mismatch
 from roost.worker.engines.interface import (
     Exported,
     Finished,
@@ -22,7 +23,6 @@ from roost.worker.engines.interface import (
     Sampling,
     Stalled,
 )
-from roost.worker.engines.replay import choose_replay
 
 MB = 1_000_000
 STATE = b"all that is known"
@@ -61,7 +61,7 @@ class SteeredModel:
         engine.most_running = max(engine.most_running, self.running)
         engine.samplings.append(sampling)
         try:
-            replay = choose_replay(resume, self.fingerprint)
+            because = "" if resume is None else describe_mismatch(resume.fingerprint, self.fingerprint)
             has_kv_cache = resume is not None and resume.state is not None and b"".join(resume.state.take(self.fingerprint)) == STATE
             engine.kv_caches_used += has_kv_cache
             leaving = asyncio.Event()
@@ -72,7 +72,7 @@ class SteeredModel:
 
             yield PrefillDone(
                 len(text_of_prompt(prompt).split()),
-                replay.approximate_because,
+                because,
                 has_kv_cache,
                 request_export if engine.exports_kv_cache else None,
             )

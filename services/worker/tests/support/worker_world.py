@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 import grpc
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import Token, kind_of, run_on, text_request
 from prometheus_client import CollectorRegistry
 from steered_engine import MB, SteeredEngine, catalogue_of
 
@@ -21,10 +22,10 @@ from roost.worker.engines.interface import Exported
 from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.discovery import FoundGpus
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest, NumberedToken
+from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent
 from roost.worker.settings import WorkerSettings
 
-BESIDE = ("progress", "started")
+BESIDE = ("end", "progress", "started")
 
 
 @dataclass
@@ -85,8 +86,8 @@ class Generation:
         return next(event for event in self.events if isinstance(event, AcceptedEvent))
 
     @property
-    def tokens(self) -> list[NumberedToken]:
-        return [event for event in self.events if isinstance(event, NumberedToken)]
+    def tokens(self) -> list[Token]:
+        return [event for event in self.events if isinstance(event, Token)]
 
     async def until_accepted(self) -> AcceptedEvent:
         await self.until(lambda: bool(self.events))
@@ -114,13 +115,13 @@ class Generation:
 
 def generate(runtime: Runtime, model: str = "a", prompt: str = "one two three", **fields: object) -> Generation:
     """Starts a generation; nothing has happened yet when this returns."""
-    request = GenerationRequest(model=model, prompt=prompt, **fields)  # type: ignore[arg-type]
+    request = text_request(model=model, prompt=prompt, **fields)  # type: ignore[arg-type]
     events: list[GenerationEvent] = []
     grown = asyncio.Event()
 
     async def read() -> None:
         try:
-            async with aclosing(runtime.generate(request)) as stream:
+            async with aclosing(run_on(runtime, request)) as stream:
                 async for event in stream:
                     assert not isinstance(event, Exported)  # no export was requested
                     events.append(event)
@@ -132,10 +133,10 @@ def generate(runtime: Runtime, model: str = "a", prompt: str = "one two three", 
 
 
 async def responses_of(
-    call: grpc.aio.UnaryStreamCall[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse],
-) -> list[worker_pb2.GenerateResponse]:
+    call: grpc.aio.UnaryStreamCall[worker_pb2.ForwardRequest, worker_pb2.ForwardResponse],
+) -> list[worker_pb2.ForwardResponse]:
     """Return only the accepted, token and completion events."""
-    return [response async for response in call if response.WhichOneof("event") not in BESIDE]
+    return [response async for response in call if kind_of(response) not in BESIDE]
 
 
 def settings_for(**fields: object) -> WorkerSettings:

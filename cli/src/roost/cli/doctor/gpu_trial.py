@@ -4,6 +4,7 @@ A vLLM model is then loaded once more, from a spare process.
 """
 
 import asyncio
+import json
 import math
 import os
 import tempfile
@@ -22,9 +23,12 @@ from roost.cli.doctor.gpu_findings import NO_SPARE_FIX, GpuTrial, TrialLoad, che
 from roost.cli.doctor.gpu_probes import INSTALL_FIX, local_gpus, unreadable
 from roost.cluster.catalogue import default_catalogue_text
 from roost.cluster.encodings import decoded
-from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.errors import EngineFailed, InvalidField, RoostError
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.sizes import format_size
+from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import COMPLETIONS, LLAMA_COMPLETION
+from roost.relay.sse import split_events
 from roost.service.catalogue_file import read_catalogue
 from roost.service.gguf.header import shards_of
 from roost.service.model_folder import is_model_path
@@ -40,7 +44,7 @@ from roost.worker.gpu.devices import GpuReader, GpuUnreadable
 from roost.worker.gpu.discovery import FoundGpus
 from roost.worker.gpu.monitor import SAMPLE_S, STEP_SHARE
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
+from roost.worker.requests.generation import GenerationRequest
 from roost.worker.settings import WorkerSettings
 
 DEFAULT_MODEL: Final = "smollm2-135m"
@@ -197,19 +201,39 @@ async def _load_from_spare(trial: GpuTrial, running: RunningWorker, reader: GpuR
     trial.findings += [each for each in (*check_load(model, load), *check_spare(model, plain, load)) if each not in trial.findings]
 
 
+async def _generate(model: str, runtime: Runtime) -> tuple[list[str], tuple[int, ...]]:
+    """Return the text of each token of a greedy completion, and their ids, which only llama.cpp's own route gives. Raises RoostError."""
+    spec = runtime.core.catalogue.get(model)
+    route, fields = (
+        COMPLETIONS,
+        {"prompt": PROMPT, "temperature": 0, "stream": True, "max_tokens": min(MAX_TOKENS, spec.max_tokens or MAX_TOKENS)},
+    )
+    if spec.engine == LLAMA_SERVER:  # the file's own samplers would choose other tokens than the likeliest
+        route = LLAMA_COMPLETION
+        fields |= {"return_tokens": True, "samplers": ["temperature"], "mirostat": 0}
+    request = GenerationRequest(model, HttpRequest(route.path, json.dumps(fields).encode(), is_stream=True))
+    async with aclosing(runtime.generate(request)) as events:
+        chunks = [event async for event in events if isinstance(event, HttpChunk)]
+    body = b"".join(chunk.body for chunk in chunks)
+    if chunks and chunks[0].status >= 400:
+        raise EngineFailed(model, f"its server returned {chunks[0].status}: {body[:300].decode(errors='replace')}")
+    parts = [data for _, data in split_events(body) if data is not None]
+    if route is LLAMA_COMPLETION:
+        parts = [part for part in parts if part.get("tokens") and not part.get("prompt_progress")]
+        return [part["content"] for part in parts], tuple(token for part in parts for token in part["tokens"])
+    return [choice["text"] for part in parts for choice in part.get("choices", ()) if choice.get("text")], ()
+
+
 async def _try_load(model: str, runtime: Runtime, reader: GpuReader | None, report: ReportProgress) -> TrialLoad:
     """Load a model, generate text and unload the model, reading the GPU driver's memory use after each step."""
     before, estimate = await _used(reader), runtime.core.catalogue.get(model).footprint
     load_s = (await runtime.load(model, is_pinned=True)).elapsed_s  # pinned, or `idle_unload_s` could end it early
-    request = GenerationRequest(model, PROMPT, max_tokens=min(MAX_TOKENS, runtime.core.catalogue.get(model).max_tokens or MAX_TOKENS))
-    async with aclosing(runtime.generate(request)) as events:
-        tokens = [event async for event in events if isinstance(event, NumberedToken)]
-    report(f"  loaded in {load_s:.1f} s, generated {len(tokens)} tokens")
+    texts, ids = await _generate(model, runtime)
+    report(f"  loaded in {load_s:.1f} s, generated {len(texts)} tokens")
     residency = runtime.core.cache.get(model)
     server: object = residency and runtime.host.model_of(residency)
     is_from_spare = isinstance(server, MayUseSpare) and bool(server.spare_use)
-    text, ids = "".join(token.text for token in tokens), tuple(token.id for token in tokens)
-    load = TrialLoad(load_s, len(tokens), text=text, is_from_spare=is_from_spare, token_ids=ids)
+    load = TrialLoad(load_s, len(texts), text="".join(texts), is_from_spare=is_from_spare, token_ids=ids)
     if reader is None or residency is None or residency.footprint is None or not (cards := residency.footprint.cards):
         runtime.unpin(model)
         await runtime.unload(model, when_free=True)

@@ -26,8 +26,9 @@ from roost.cli.output.unfit_models import unfit_model_lines
 from roost.cli.runner import Json, handle_signals, print_json, print_stderr
 from roost.cli.subcommands.generate import stream_text
 from roost.client.client import RoostClient
-from roost.client.results import ClusterState, Generation
+from roost.client.results import ClusterState
 from roost.client.transport.targets import DEFAULT_TARGET
+from roost.gateway.text_client import Generation, TextClient
 from roost.service.auth.sign_in import needs_sign_in, sign_in_link
 from roost.service.files import FOLDER, PRIVATE_FOLDER, make_folder
 from roost.service.process.addresses import join
@@ -173,7 +174,7 @@ class ClusterLifecycle:
         return len(self._run_summary.ended_early) == len(self._specs)
 
     async def _start_and_watch(self, processes: Processes) -> None:
-        async with RoostClient(self._cluster.targets, timeout_s=STATE_TIMEOUT_S) as client:
+        async with TextClient(self._cluster.targets, timeout_s=STATE_TIMEOUT_S) as client:
             remembering = asyncio.create_task(self._remember_database())
             try:
                 if self._options.model:
@@ -208,7 +209,7 @@ class ClusterLifecycle:
             async with asyncio.timeout(FINAL_STATE_TIMEOUT_S):
                 self._run_summary.state = await state_or_none(client) or self._run_summary.state
 
-    async def _start(self, processes: Processes, client: RoostClient) -> None:
+    async def _start(self, processes: Processes, client: TextClient) -> None:
         workers = self._cluster.workers
         self._print_line(f"Starting {self._schedulers_text} and {workers} worker{'' if workers == 1 else 's'}; logs in {processes.log_dir}")
         await start(processes, self._specs, self._cluster.host)
@@ -249,7 +250,7 @@ class ClusterLifecycle:
             return sign_in_link(url, Path(self._cluster.state_dir, "gateway"))
         return url
 
-    async def _first_request(self, client: RoostClient) -> None:
+    async def _first_request(self, client: TextClient) -> None:
         self._print_line(f"First request, to {self._options.model}: {self._options.prompt!r}")
         self._run_summary.first_generation = await stream_text(
             client,

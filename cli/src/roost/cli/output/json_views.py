@@ -3,11 +3,13 @@
 from dataclasses import asdict
 
 from roost.cli.runner import Json
-from roost.client.results import ClusterState, Decision, Generation, ModelSnapshot, PlannedStep, Resumed, WorkerOutcome, WorkerSnapshot
+from roost.client.results import ClusterState, Decision, ModelSnapshot, PlannedStep, WorkerOutcome, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CacheCounters, CacheResult, ModelStatus, WorkerState
+from roost.flow.stream_events import Resumed
+from roost.gateway.text_client import Generation
 
 
 def decision_json(decision: Decision) -> dict[str, Json]:
@@ -31,7 +33,7 @@ def generation_json(generation: Generation) -> dict[str, Json]:
     last = generation.decisions[-1]
     return {
         "text": generation.text,
-        "tokens": [{"index": token.index, "id": token.id, "text": token.text} for token in generation.tokens],
+        "tokens": [{"index": token.index, "text": token.text} for token in generation.tokens],
         "worker_id": generation.worker_id,
         "action": last.action.name,
         "reason": last.reason,

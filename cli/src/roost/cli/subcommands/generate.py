@@ -18,17 +18,17 @@ from roost.cli.output.json_views import cache_json, decision_json, generation_js
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.fetch_progress import DownloadProgress
 from roost.client import GenerationInterrupted, NoWorkerTookIt
-from roost.client.client import RoostClient
-from roost.client.collector import EventCollector
 from roost.client.errors import ClusterUnreachable
-from roost.client.requests import GenerateOptions
-from roost.client.results import Decision, Exactness, Generation, Progress, Resumed, ResumePolicy, Scheduled, Token
+from roost.client.results import Decision
 from roost.cluster.chat import Chat, ChatMessage, Prompt
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
 from roost.flow.config import DEFAULT_TIMEOUT_S
 from roost.flow.effects import Pause
 from roost.flow.errors import without_worker_names
+from roost.flow.stream_events import Exactness, Progress, Resumed, ResumePolicy
+from roost.gateway.router.messages import Scheduled
+from roost.gateway.text_client import GenerateOptions, Generation, TextClient, Token
 
 MIN_REPORTED_WAIT_S = 1.0  # shorter waits may be only connection setup
 
@@ -114,8 +114,8 @@ def generate(
         ResumePolicy,
         typer.Option(
             "--resume",
-            help="Failover when the worker is lost: resume with identical output (exact), with identical output only if that is quick "
-            "(fast), or fail (never).",
+            help="Failover when the worker is lost: resume only with identical output, as an exact model gives (exact), resume even if the "
+            "rest may differ (fast), or fail (never).",
         ),
     ] = ResumePolicy.FAST,
     timeout: LongTimeout = DEFAULT_TIMEOUT_S,
@@ -139,7 +139,7 @@ def generate(
 
     async def main() -> ExitCode:
         text = read_prompt(prompt)
-        async with connection.client(timeout_s=min(timeout, 10.0)) as client:
+        async with connection.text_client(timeout_s=min(timeout, 10.0)) as client:
             model_input = Chat((ChatMessage("user", text),)) if chat else text
             asking = asyncio.ensure_future(client.admin.is_one_machine())  # it only decides the wording, so the request does not wait
             stream = partial(stream_text, is_shown=not as_json, is_explained=verbose, is_one_machine=asking)
@@ -178,7 +178,7 @@ def read_prompt(prompt: str) -> str:
 
 
 async def stream_text(
-    client: RoostClient,
+    client: TextClient,
     model: str,
     prompt: Prompt,
     options: GenerateOptions,
@@ -188,7 +188,7 @@ async def stream_text(
     is_one_machine: asyncio.Future[bool] | None = None,
 ) -> Generation:
     """Run a generation. Optionally stream its text to stdout, with a final newline, and explain its routing on stderr."""
-    collector, submitted_at = EventCollector(), time.monotonic()
+    generation, submitted_at = Generation(), time.monotonic()
     download_progress, worker = DownloadProgress(model), ""
     has_text, is_terminal = False, sys.stdout.isatty()  # piped output is not sanitized
     if is_shown:
@@ -196,7 +196,7 @@ async def stream_text(
     try:
         async with aclosing(client.generate(model, prompt, **options)) as events:
             async for event in events:
-                collector.add(event)
+                generation.add(event)
                 worker = event.decision.worker_id if isinstance(event, Scheduled) else worker
                 if is_shown and isinstance(event, Progress):
                     download_progress.show(worker, event.fetched_bytes, event.fetch_total_bytes)
@@ -210,7 +210,6 @@ async def stream_text(
     finally:
         if is_shown and has_text:
             print(flush=True)
-    generation = collector.generation()
     if is_shown and not has_text:
         print(flush=True)
     if is_explained:

@@ -103,7 +103,7 @@ async def _connected(connection: Connection, gateway: str) -> AsyncIterator[tupl
             caller = GatewayCaller(channel, gateway)
             yield caller, await caller.models()
     else:
-        async with connection.client() as client:
+        async with connection.text_client() as client:
             yield client, models_that_fit(await client.state())
 
 

@@ -13,10 +13,11 @@ from typing import Any, Final
 import httpx
 
 from roost.cli.traffic.generator import ChatFailed
-from roost.client.results import Completed, FinishReason, Timings, Token, Usage
 from roost.cluster.errors import InvalidField
 from roost.cluster.values import table
 from roost.cluster.worker_state import CacheResult
+from roost.flow.stream_events import Completed, FinishReason, Timings, Usage
+from roost.gateway.text_client import Token
 from roost.service.tls import TlsFiles
 
 TURNS: Final = 4  # of one chat
@@ -134,7 +135,7 @@ class ChatCaller:
                     has_output = any(value for name, value in choice["delta"].items() if name != "role")
                     if not (has_output or choice.get("finish_reason")):  # a gateway sends such chunks during a long wait
                         continue
-                    yield Token(index, -1, choice["delta"].get("content") or "")
+                    yield Token(index, choice["delta"].get("content") or "")
                     index += 1
         reason = FinishReason.LENGTH if usage.completion_tokens >= max_tokens else FinishReason.STOP
         cache = CacheResult.HIT if response.headers.get("x-roost-action") == "serve" else CacheResult.COLD_START

@@ -1,4 +1,4 @@
-"""Validated chat messages and options, as passed from clients to engines, and the token deltas that come back."""
+"""Validated chat messages and options, as an engine without an HTTP server gets them."""
 
 import json
 from dataclasses import dataclass
@@ -32,7 +32,7 @@ class ChatMessage:
     def __post_init__(self) -> None:
         if not 1 <= len(self.role) <= MAX_ROLE:
             raise InvalidField("messages.role", f"must have 1-{MAX_ROLE} characters, such as user (has {len(self.role)})")
-        json_object(self.more, "messages.more_json")
+        json_object(self.more, "messages")
 
     def kinds_beside_text(self) -> list[object]:
         """Return the types of the message's content parts that are not text."""
@@ -42,7 +42,7 @@ class ChatMessage:
 
     def as_object(self) -> dict[str, object]:
         """Return the message in OpenAI API form."""
-        return {"role": self.role, "content": self.content, **json_object(self.more, "messages.more_json")}
+        return {"role": self.role, "content": self.content, **json_object(self.more, "messages")}
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +60,6 @@ class Chat:
         size_bytes = len(self.options) + sum(_bytes_of(message.content) + len(message.more) for message in self.messages)
         if size_bytes > MAX_CHAT_BYTES:
             raise InvalidField("messages", f"total {size_bytes} bytes; at most {MAX_CHAT_BYTES} (8 MiB) are allowed")
-        if (choices := self.option_values().get("n")) not in (None, 1):
-            raise InvalidField("chat_options_json", f"n must be 1 (got {choices!r:.80}); make one call per completion")
 
     @property
     def text(self) -> str:
@@ -74,7 +72,7 @@ class Chat:
 
     def option_values(self) -> dict[str, object]:
         """Return the extra chat API parameters in `options`, such as tools, as a dict."""
-        return json_object(self.options, "chat_options_json")
+        return json_object(self.options, "options")
 
     def refuse_all_but_text(self, engine: str) -> None:
         """Raise InvalidField if the chat has options (such as tools) or non-text content. Used by engines that have no chat API.
@@ -112,14 +110,3 @@ def json_object(text: str, field: str) -> dict[str, object]:
 
 def _bytes_of(text: str) -> int:
     return len(text) if len(text) > MAX_CHAT_BYTES else len(text.encode("utf-8", "replace"))
-
-
-def is_plain_text(delta: str) -> bool:
-    """Return whether `delta`, the JSON sent with a streamed token, holds nothing but logprobs (no tool call or reasoning).
-
-    Only such plain-text streams can fail over, because the next worker receives only the text generated so far.
-    """
-    try:
-        return json_object(delta, "delta").keys() <= {"logprobs"}
-    except InvalidField:
-        return False

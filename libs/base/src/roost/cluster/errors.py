@@ -86,12 +86,6 @@ class ContextExceeded(InvalidField):
     reason = "CONTEXT_LENGTH_EXCEEDED"
 
 
-class PromptTooLong(ContextExceeded):
-    """ContextExceeded on the APIs before `roost.api.v1`, whose programs check for the reason INVALID_FIELD."""
-
-    reason = InvalidField.reason
-
-
 class UnknownModel(RoostError):
     """The model is not in any catalogue. `nearest` lists similar names. `why` is the reason if its file was found and left out."""
 

@@ -33,3 +33,14 @@ def difference(begun_by: str, continued_by: str) -> tuple[str, ...]:
         return ("fingerprint",)
     first, second = parts_of(begun_by), parts_of(continued_by)
     return tuple(sorted(name for name in first.keys() | second.keys() if first.get(name) != second.get(name)))
+
+
+def describe_mismatch(begun_by: str, continued_by: str) -> str:
+    """Say how the fingerprint of the engine that began a generation differs from another, or return "" if they are equal."""
+    if not begun_by:
+        return "the original engine's fingerprint is missing"
+    if not (differs := difference(begun_by, continued_by)):
+        return ""
+    first, second = parts_of(begun_by), parts_of(continued_by)
+    changes = ", ".join(f"{name} was {first.get(name, 'none')[:40]} and is {second.get(name, 'none')[:40]}" for name in differs[:4])
+    return f"the generation started on a different engine: {changes}"

@@ -341,12 +341,6 @@ class ModelSpec:
         return self.copies.at_least > 0
 
     @property
-    def has_embeddings(self) -> bool:
-        """Whether the model may serve embeddings. Always True for a remote model, whose server decides."""
-        routes = engine_kind(self.engine).routes
-        return routes is not None and ((paths := routes(self)) is None or "/v1/embeddings" in (*paths, *self.extra_routes))
-
-    @property
     def mmproj(self) -> str:
         """The multimodal projector file in `options.mmproj`, or ""."""
         return str(self.options.get("mmproj", ""))

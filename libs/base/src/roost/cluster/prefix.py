@@ -7,7 +7,7 @@ the point where they part: it is at most 512 bytes, or a third of the longer rem
 
 import hashlib
 import importlib.util
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Final, NamedTuple, NewType
 
@@ -83,11 +83,6 @@ def _block_ends(count: int) -> tuple[int, ...]:
         ends.update(range(count * size, max(0, count - BLOCKS_PER_SIZE) * size, -size))
         count, size = count // 2, size * 2
     return tuple(sorted(ends))
-
-
-def hash_text(parts: Iterable[str]) -> PromptHashes:
-    """Hash the prompt that consists of these parts."""
-    return hash_prompt("".join(parts).encode("utf-8", "replace"))
 
 
 def hash_prompt(prompt: bytes) -> PromptHashes:

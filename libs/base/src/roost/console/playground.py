@@ -23,7 +23,7 @@ from roost.service.auth.guard import AccessConfig
 from roost.service.auth.http_guard import HttpCaller
 from roost.service.telemetry.logs import get_logger
 
-RUN_METHOD: Final = "/roost.v1.Inference/Chat"  # a role that may call this method may use the playground, as for the HTTP API
+RUN_METHOD: Final = "/roost.api.v1.Inference/Chat"  # a role that may call this method may use the playground, as for the HTTP API
 MAX_BODY_BYTES: Final = 512 * 1024  # a conversation of about 100,000 tokens
 MAX_DISCARDED_BYTES: Final = 4 * MAX_BODY_BYTES  # read of a body that is too large
 MAX_TOKENS: Final = 2048

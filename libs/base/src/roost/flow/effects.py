@@ -2,9 +2,9 @@
 
 from roost.cluster.errors import RoostError
 from roost.cluster.values import value
+from roost.flow.attempt import Transcript
 from roost.flow.events import WorkerChoice
-from roost.flow.stream_events import Accepted, Completed, Progress, Resumed, Token
-from roost.flow.transcript import ResumeState
+from roost.flow.stream_events import Accepted, Completed, Progress, Resumed
 from roost.relay.messages import HttpChunk
 
 
@@ -27,24 +27,22 @@ class CallScheduler[TargetT]:
 
 @value
 class CallWorker[DecisionT: WorkerChoice]:
-    """An action for the client: send the request to the chosen worker, which must acknowledge it within `ack_timeout_s`."""
+    """An action for the client: send the request to the chosen worker."""
 
     decision: DecisionT
     attempt: int  # counts from 1
     previous: str  # describes the previous failure, if any
     waited_s: float  # time since the generation was requested
-    ack_timeout_s: float
     timeout_s: float
-    seed: int | None = None  # None until a worker has chosen one
-    resume_state: ResumeState | None = None  # None before the first token
+    resumes: Transcript | None = None  # None before the first output
     time_left_s: float = 0.0  # the worker may reject a request that cannot finish in this time; 0.0 for no limit
 
 
 @value
 class Emit:
-    """An action for the client: deliver a stream event, such as a token, to the code that requested the generation."""
+    """An action for the client: deliver an event or a part of the response to the code that requested the generation."""
 
-    step: Accepted | Progress | Resumed | Token | HttpChunk | Completed
+    step: Accepted | Progress | Resumed | HttpChunk | Completed
     held: HttpChunk | None = None  # to deliver before a Completed: the events of a stream that had no token
 
 

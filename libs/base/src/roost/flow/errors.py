@@ -6,7 +6,6 @@ from typing import Final
 
 from roost.cluster.errors import DeadlineImpossible, RoostError
 from roost.cluster.redaction import without_secrets
-from roost.flow.stream_events import Token
 
 _BROKE_OFF: Final = "the response broke off"
 
@@ -65,8 +64,8 @@ def _not_accepted(failures: Sequence[str], last: str) -> str:
 class GenerationInterrupted(RoostError):
     """The generation failed after its first token: it timed out, or its worker was lost and it was not resumed.
 
-    `text` and `tokens` hold the output received so far. `__cause__`, if set, is the last error. `is_timeout` is True if the request
-    ran out of time, in which case the worker `worker_id` was not at fault.
+    A caller that reads the stream sets `text` to the output so far. `__cause__`, if set, is the last error. `is_timeout` is True if the
+    request ran out of time, in which case the worker `worker_id` was not at fault.
     """
 
     reason = "GENERATION_INTERRUPTED"
@@ -75,8 +74,7 @@ class GenerationInterrupted(RoostError):
         self,
         worker_id: str,
         why: str,
-        tokens: Sequence[Token],
-        count: int | None = None,
+        tokens: int,
         *,
         is_timeout: bool = False,
         is_worker_lost: bool = True,
@@ -84,11 +82,10 @@ class GenerationInterrupted(RoostError):
         what = f"{worker_id} was lost" if is_worker_lost else _BROKE_OFF
         if is_timeout:
             what = "the request ran out of time"
-        super().__init__(f"{what} after {len(tokens) if count is None else count} tokens: {why}")
+        super().__init__(f"{what} after {tokens} tokens: {why}")
         self.is_timeout = is_timeout
         self.worker_id = worker_id
-        self.tokens = tuple(tokens)
-        self.text = "".join(token.text for token in tokens)
+        self.text = ""
 
 
 def without_worker_names(error: RoostError) -> str:

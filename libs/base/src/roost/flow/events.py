@@ -5,7 +5,7 @@ from typing import Protocol
 from roost.cluster.errors import RoostError
 from roost.cluster.values import value
 from roost.flow.errors import Failure
-from roost.flow.stream_events import Accepted, Completed, Progress, Started, Token
+from roost.flow.stream_events import Accepted, Completed, Progress, Started
 from roost.flow.worker_failures import FailureKind
 from roost.relay.messages import HttpChunk
 
@@ -73,7 +73,6 @@ type FlowEvent[DecisionT: WorkerChoice] = (
     | Accepted
     | Started
     | Progress
-    | Token
     | HttpChunk
     | Completed
 )

@@ -1,12 +1,11 @@
-"""The events of a worker's generation stream: one `Accepted`, then tokens, then one `Completed`. Times are in seconds.
+"""The events that a worker sends beside an HTTP response, the last of which is `Completed`. Times are in seconds.
 
-`Started` and `Progress` may come in between. `Resumed` is added by the client after a failover.
+`Resumed` is added by the router after a failover.
 """
 
 import enum
 from dataclasses import dataclass, field
 
-from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 
 
@@ -23,8 +22,8 @@ class FinishReason(enum.Enum):
 class ResumePolicy(enum.Enum):
     """What to do if a generation's worker is lost after the first token."""
 
-    EXACT = "exact"  # produce the same text as without the failure, however long recovery takes
-    FAST = "fast"  # resume exactly if that takes at most about 2 s, else approximately
+    EXACT = "exact"  # resume only where the text is the same as without the failure
+    FAST = "fast"  # resume exactly if the model can, else approximately
     NEVER = "never"  # fail instead of resuming
 
 
@@ -50,18 +49,15 @@ class Phase(enum.Enum):
 class Accepted:
     """The worker has queued the request behind `queue_position` others.
 
-    `seed` is the sampling seed in effect, or None without sampling. `fingerprint` identifies the worker's model weights and engine
-    settings, or is empty if not known yet. `resumed_from` is the index of the first token that this worker will send.
-    `model` has any alias resolved, and is empty from an older worker. `is_waiting` is known only with the option `reports_start`.
+    `fingerprint` identifies the worker's model weights and engine settings, or is empty if not known yet. `model` has any alias resolved.
+    `is_waiting` is known only with the option `reports_start`.
     """
 
     request_id: str
     worker_id: str
     cache: CacheResult | None
     queue_position: int
-    seed: int | None = None
     fingerprint: str = ""
-    resumed_from: int = 0
     model: str = field(default="", compare=False)
     is_waiting: bool = False
 
@@ -104,19 +100,6 @@ class Resumed:
     exactness: Exactness
     approximate_because: str = ""
     was_handed_over: bool = False
-
-
-@value
-class Token:
-    """One generated token. `index` counts from 0 without gaps, `id` is -1 if the engine does not report it, and `text` may be empty.
-
-    `delta` is a JSON object with any other output (reasoning, tool calls, logprobs), or empty.
-    """
-
-    index: int
-    id: int
-    text: str
-    delta: str = ""
 
 
 @dataclass(frozen=True, slots=True)

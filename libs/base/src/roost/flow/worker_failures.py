@@ -32,6 +32,7 @@ class FailureKind(enum.Enum):
     LOST = "lost"  # it was unreachable, or its engine failed
     SILENT = "silent"  # it sent nothing within the silence limit: frozen, or short of CPU
     CANNOT_LOAD = "cannot load"  # the model fails to load there, so a retry would fail too
+    OUTDATED = "outdated"  # likewise until its upgrade: it runs the model without an HTTP server, and so with another RPC
     TOO_SMALL = "too small"  # the request exceeds this worker's limits
     SHORT_CONTEXT = "short context"  # likewise, and the scheduler knows of a worker with a longer context
     CANNOT_RESUME = "cannot resume"  # it cannot resume the stream, or not exactly enough
@@ -49,10 +50,10 @@ _KIND_BY_ERROR: Final[Mapping[type[RoostError], FailureKind]] = {
     UnknownModel: FailureKind.CANNOT_LOAD,  # a change of the catalogue reaches workers and schedulers at different times
     StaleAttempt: FailureKind.LOST,  # our call was late or duplicated; the next attempt has a higher number
 }
-_PERMANENT: Final = frozenset({FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL, FailureKind.CANNOT_RESUME})
-_RAISED_AS_IS: Final = frozenset({FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL})  # raised as is if no other worker is left
+_PERMANENT: Final = frozenset({FailureKind.CANNOT_LOAD, FailureKind.OUTDATED, FailureKind.TOO_SMALL, FailureKind.CANNOT_RESUME})
+_RAISED_AS_IS: Final = frozenset({FailureKind.CANNOT_LOAD, FailureKind.OUTDATED, FailureKind.TOO_SMALL})  # if no other worker is left
 _NO_RESPONSE: Final = frozenset({FailureKind.LOST, FailureKind.SILENT})
-_MODEL_FAILURES: Final = frozenset({FailureKind.BUSY, FailureKind.LOST, FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL})
+_MODEL_FAILURES: Final = frozenset({FailureKind.BUSY, FailureKind.LOST, *_RAISED_AS_IS})
 MAX_TOO_SMALL: Final = 2  # workers to try with an oversized request; each try may cost a model load
 MAX_SAME_ENGINE_FAILURES: Final = 3  # at one point of a stream, such as a tool call that the server cannot parse
 _WORKER_SPECIFIC_FIELDS: Final = frozenset({"input", "max_tokens", "messages", "prompt", "request"})  # their limits differ between workers
@@ -178,6 +179,8 @@ class WorkerFailures:
         failure = Failure(worker_id, str(error))
         self._rejections.add(failure)
         self.record_failure(failure, kind)
+        if isinstance(error, EngineFailed) and error.has_other_replica:
+            self.exclusions.pop(worker_id, None)
         if kind is FailureKind.BUSY:
             self._busy, self._last_retry_after_s = self._busy + 1, retry_after_s
             self._busy_retry_after_s = retry_after_s if self._busy_retry_after_s is None else min(retry_after_s, self._busy_retry_after_s)

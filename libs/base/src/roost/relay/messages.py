@@ -7,6 +7,7 @@ Headers = tuple[tuple[str, str], ...]
 """Names are in lower case."""
 
 MAX_BODY_BYTES: Final = 64 * 1024 * 1024  # of a request
+CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
 MAX_RESPONSE_BYTES: Final = 512 * 1024 * 1024  # of a response that is not streamed; 2,048 embeddings of 4,096 digits take 190 MB
 
 _HOP_BY_HOP: Final = frozenset(
@@ -49,6 +50,12 @@ class HttpChunk:
     headers: Headers = ()
     is_continuation: bool = False  # the response resumes a generation that a failed worker began
     is_plain_text: bool = True  # known only to the worker: the stream so far has no tool call or reasoning
+
+
+def in_chunks(body: bytes, status: int, headers: Headers, tokens: int) -> list[HttpChunk]:
+    """Split a response that is not streamed. `tokens` counts its output."""
+    first = HttpChunk(body[:CHUNK_BYTES], tokens, status=status, headers=headers)
+    return [first, *(HttpChunk(body[at : at + CHUNK_BYTES]) for at in range(CHUNK_BYTES, len(body), CHUNK_BYTES))]
 
 
 def header_of(headers: Headers, name: str) -> str:

@@ -8,6 +8,7 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec, engine_kind
+from roost.relay.messages import HttpRequest
 
 
 class ModelIn(enum.Enum):
@@ -103,6 +104,9 @@ ROUTES: Final = (
     Route("/v2/models/{model}", model_in=ModelIn.PATH, method="GET"),
 )
 
+TEXT_ROUTES: Final = (CHAT, COMPLETIONS)
+"""The routes of an engine without an HTTP server."""
+
 TRANSLATED_PATHS: Final = frozenset({RESPONSES.path, MESSAGES.path, COUNT_TOKENS.path})
 """A gateway sends such a request again as a chat, if the server lacks the route."""
 
@@ -139,7 +143,7 @@ def model_in_path(path: str, template: str) -> str:
 def route_for(spec: ModelSpec, method: str, path: str) -> Route:
     """Return the route for a request to the model `spec`. Raises InvalidField if the path is not allowed or the model cannot serve it."""
     found, routes = find_route(method, path), engine_kind(spec.engine).routes
-    served = frozenset() if routes is None else routes(spec)
+    served = None if routes is None else routes(spec)
     if found is None or found[1] != path:
         if method == "POST" and (path in spec.extra_routes or path in (served or ())):
             return Route(path)
@@ -166,3 +170,11 @@ MISSING_ROUTE_STATUSES: Final = (404, 405, 501)
 def is_translated(path: str) -> bool:
     """Return whether the gateway sends a request again as a chat completion if the model's server lacks its route."""
     return path.partition("?")[0] in (MESSAGES.path, COUNT_TOKENS.path, RESPONSES.path)
+
+
+def input_bytes_of(http: HttpRequest) -> int:
+    """Return the size of what is to be embedded, ranked or transcribed, or 0 for a generation and for a request that runs no model."""
+    found = find_route(http.method, http.path)
+    if found is None or found[0].task in (Task.GENERATE, Task.TOKENIZE):
+        return 0
+    return len(http.body)

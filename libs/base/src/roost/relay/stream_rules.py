@@ -10,7 +10,10 @@ from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI, ModelSpec
+import msgspec
+
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI, ModelSpec, may_have_http_server
+from roost.relay.json_fields import Fields, is_set
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 
 
@@ -41,6 +44,7 @@ RANDOM_SEEDS: Final = (None, -1, 2**32 - 1)  # with these, the server chooses on
 # vLLM counts only the output for the first two, and SGLang for all. llama.cpp counts the last tokens, whether of prompt or output.
 PENALTIES: Final = {"frequency_penalty": 0, "presence_penalty": 0, "repeat_penalty": 1, "repetition_penalty": 1}  # with neutral values
 
+_MAX_STOP_BYTES: Final = 1024  # a longer field is not parsed
 _FAILURES: Final = frozenset(
     {"error", "abort", "aborted", "cancelled", "canceled", "timeout", "network_error", "insufficient_system_resource", "unload"}
 )
@@ -74,4 +78,17 @@ def server_continues(continues: Continues, route: Route) -> bool:
 
 def continues_at_stop_strings(engine: str) -> bool:
     """Return whether an engine holds back whole tokens for a partial stop string. vLLM holds back characters, and may end inside one."""
-    return engine == LLAMA_SERVER
+    return engine == LLAMA_SERVER or not may_have_http_server(engine)
+
+
+def has_long_stop(fields: Fields) -> bool:
+    """Return whether a request has a stop string of several characters, for which a server holds text back."""
+    if not is_set(fields, "stop"):
+        return False
+    if len(fields["stop"]) > _MAX_STOP_BYTES:
+        return True
+    try:
+        stops = msgspec.json.decode(fields["stop"], type=str | list[str])
+    except msgspec.DecodeError, UnicodeDecodeError:
+        return True
+    return any(len(one) > 1 for one in ([stops] if isinstance(stops, str) else stops))

@@ -63,12 +63,6 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
     errors.NotAllowed: StatusMapping(
         _CODE.PERMISSION_DENIED, _CALLER, "The caller's role may not make this call. The error names both.", {"caller": str, "what": str}
     ),
-    errors.PromptTooLong: StatusMapping(
-        _CODE.INVALID_ARGUMENT,
-        _CALLER,
-        "The prompt does not fit the model's context, on a gRPC API other than `roost.api.v1`.",
-        {"field": str, "problem": str},
-    ),
     InvalidField: StatusMapping(
         _CODE.INVALID_ARGUMENT, _CALLER, "A field is out of range; BadRequest names the field.", {"field": str, "problem": str}
     ),
@@ -392,7 +386,7 @@ def _to_typed_error(remote: RemoteError, message: str, metadata: Mapping[str, st
     except ValueError:  # unparsable number, probably from another version
         return remote
     if kind is InvalidField and is_overlong(metadata.get("field", ""), metadata.get("problem", "")):
-        kind = errors.PromptTooLong
+        kind = errors.ContextExceeded
     is_complete = all(name in attributes or hasattr(kind, name) for name in STATUS[kind].attributes)
     return _rebuild(kind, message, attributes) if is_complete else remote
 

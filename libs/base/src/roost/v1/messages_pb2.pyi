@@ -539,7 +539,7 @@ class ScheduleRequest(_message.Message):
     input_bytes: _builtins.int
     """The size in bytes of an input that has no prefix_blocks, such as the texts to embed. 0: not known."""
     owner: _builtins.str
-    """As in Worker.Generate. The request is matched only with this owner's conversations."""
+    """As in Worker.Forward. The request is matched only with this owner's conversations."""
     @_builtins.property
     def excluded_workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Workers to avoid, typically after a rejection or failure, at most 256."""
@@ -664,7 +664,7 @@ class ScheduleResponse(_message.Message):
     view_age_s: _builtins.float
     """Age in seconds of the scheduler's data on the chosen worker. 0: fresh."""
     decision_id: _builtins.str
-    """The decision's id. Pass it to Worker.Generate so that the worker can confirm the arrival. Empty for a dry run."""
+    """The decision's id. Pass it to Worker.Forward so that the worker can confirm the arrival. Empty for a dry run."""
     plane: Global___Plane.ValueType
     """The kind of scheduler that decided."""
     request_id: _builtins.str
@@ -672,17 +672,17 @@ class ScheduleResponse(_message.Message):
     policy: _builtins.str
     """The name of the scheduling policy used."""
     waited_for_load: _builtins.bool
-    """True if the request queued in the scheduler until its model was loaded. Pass it to Worker.Generate, so that the request counts as a
+    """True if the request queued in the scheduler until its model was loaded. Pass it to Worker.Forward, so that the request counts as a
     join and not as a hit.
     """
     dry_run: _builtins.bool
     """True if this is only a preview: nothing was reserved or counted."""
     model: _builtins.str
-    """If the request named a group: the model that was chosen. Pass it to Worker.Generate in place of the group. Empty: not a group."""
+    """If the request named a group: the model that was chosen. Pass it to Worker.Forward in place of the group. Empty: not a group."""
     has_fallback: _builtins.bool
     """True if the group has another model to try when this one fails before its first token."""
     cache_peer: _builtins.str
-    """node_id of a worker that probably has this conversation's KV cache, if copying it beats the prefill. Pass it to Worker.Generate.
+    """node_id of a worker that probably has this conversation's KV cache, if copying it beats the prefill. Pass it to Worker.Forward.
     Empty: none.
     """
     worker_peer_address: _builtins.str
@@ -692,7 +692,7 @@ class ScheduleResponse(_message.Message):
     prompt_tokens. 0: no other is longer.
     """
     replica: _builtins.int
-    """The number of the chosen replica, if the worker has or gets several of the model. Pass it to Worker.Generate. 0: any."""
+    """The number of the chosen replica, if the worker has or gets several of the model. Pass it to Worker.Forward. 0: any."""
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___Move]:
         """With ACTION_MIGRATE: the requests that first migrate off the chosen worker to free memory for the model."""
@@ -700,7 +700,7 @@ class ScheduleResponse(_message.Message):
     @_builtins.property
     def spare_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If the load needs memory: up to 16 models on the chosen worker to evict first, because they have other replicas or cost least. Pass
-        them to Worker.Generate. Empty: none.
+        them to Worker.Forward. Empty: none.
         """
 
     def __init__(

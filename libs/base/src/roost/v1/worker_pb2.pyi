@@ -33,7 +33,7 @@ class _FinishReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FinishRe
     FINISH_REASON_LENGTH: _FinishReason.ValueType  # 2
     """max_tokens, or the end of the model's context, was reached."""
     FINISH_REASON_TOOL_CALLS: _FinishReason.ValueType  # 3
-    """The model called a tool. The calls are in Token.delta_json."""
+    """The model called a tool. The calls are in the HTTP response."""
     FINISH_REASON_CONTENT_FILTER: _FinishReason.ValueType  # 4
     """The model server's content filter cut the output short."""
 
@@ -47,7 +47,7 @@ FINISH_REASON_STOP: FinishReason.ValueType  # 1
 FINISH_REASON_LENGTH: FinishReason.ValueType  # 2
 """max_tokens, or the end of the model's context, was reached."""
 FINISH_REASON_TOOL_CALLS: FinishReason.ValueType  # 3
-"""The model called a tool. The calls are in Token.delta_json."""
+"""The model called a tool. The calls are in the HTTP response."""
 FINISH_REASON_CONTENT_FILTER: FinishReason.ValueType  # 4
 """The model server's content filter cut the output short."""
 Global___FinishReason: _TypeAlias = FinishReason  # noqa: Y015
@@ -61,9 +61,9 @@ class _ResumePolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ResumePo
     RESUME_POLICY_UNSPECIFIED: _ResumePolicy.ValueType  # 0
     """Same as FAST."""
     RESUME_POLICY_EXACT: _ResumePolicy.ValueType  # 1
-    """Reproduce the output of an uninterrupted run, however long the replay takes."""
+    """The caller takes only the output of an uninterrupted run, and leaves a worker that reports any other."""
     RESUME_POLICY_FAST: _ResumePolicy.ValueType  # 2
-    """Resume exactly if that takes about 2 s or less, else approximately. The response reports which."""
+    """Resume exactly if the model can, else approximately. The response reports which."""
     RESUME_POLICY_NEVER: _ResumePolicy.ValueType  # 3
     """Never resume. `generated` must be absent."""
 
@@ -73,9 +73,9 @@ class ResumePolicy(_ResumePolicy, metaclass=_ResumePolicyEnumTypeWrapper):
 RESUME_POLICY_UNSPECIFIED: ResumePolicy.ValueType  # 0
 """Same as FAST."""
 RESUME_POLICY_EXACT: ResumePolicy.ValueType  # 1
-"""Reproduce the output of an uninterrupted run, however long the replay takes."""
+"""The caller takes only the output of an uninterrupted run, and leaves a worker that reports any other."""
 RESUME_POLICY_FAST: ResumePolicy.ValueType  # 2
-"""Resume exactly if that takes about 2 s or less, else approximately. The response reports which."""
+"""Resume exactly if the model can, else approximately. The response reports which."""
 RESUME_POLICY_NEVER: ResumePolicy.ValueType  # 3
 """Never resume. `generated` must be absent."""
 Global___ResumePolicy: _TypeAlias = ResumePolicy  # noqa: Y015
@@ -87,7 +87,7 @@ class _Exactness:
 class _ExactnessEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Exactness.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     EXACTNESS_UNSPECIFIED: _Exactness.ValueType  # 0
-    """Not reported: the worker does not support it, or the caller has no earlier value."""
+    """The caller has no earlier value."""
     EXACTNESS_EXACT: _Exactness.ValueType  # 1
     """Identical, token for token."""
     EXACTNESS_APPROXIMATE: _Exactness.ValueType  # 2
@@ -97,7 +97,7 @@ class Exactness(_Exactness, metaclass=_ExactnessEnumTypeWrapper):
     """Whether a resumed generation's output matches an uninterrupted run."""
 
 EXACTNESS_UNSPECIFIED: Exactness.ValueType  # 0
-"""Not reported: the worker does not support it, or the caller has no earlier value."""
+"""The caller has no earlier value."""
 EXACTNESS_EXACT: Exactness.ValueType  # 1
 """Identical, token for token."""
 EXACTNESS_APPROXIMATE: Exactness.ValueType  # 2
@@ -175,7 +175,7 @@ class _Mobility:
 class _MobilityEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Mobility.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     MOBILITY_UNSPECIFIED: _Mobility.ValueType  # 0
-    """Another worker can continue it, or the worker is too old to say."""
+    """Another worker can continue it."""
     MOBILITY_RERUN: _Mobility.ValueType  # 1
     """It must be rerun from the start, which should give the same output."""
     MOBILITY_NONE: _Mobility.ValueType  # 2
@@ -185,7 +185,7 @@ class Mobility(_Mobility, metaclass=_MobilityEnumTypeWrapper):
     """How a response that has begun can move to another worker."""
 
 MOBILITY_UNSPECIFIED: Mobility.ValueType  # 0
-"""Another worker can continue it, or the worker is too old to say."""
+"""Another worker can continue it."""
 MOBILITY_RERUN: Mobility.ValueType  # 1
 """It must be rerun from the start, which should give the same output."""
 MOBILITY_NONE: Mobility.ValueType  # 2
@@ -232,21 +232,15 @@ class GetMetricsResponse(_message.Message):
 Global___GetMetricsResponse: _TypeAlias = GetMetricsResponse  # noqa: Y015
 
 @_typing.final
-class GenerateRequest(_message.Message):
-    """A generation or embedding request."""
+class RequestEnvelope(_message.Message):
+    """What a worker needs to queue, run and resume a request. The prompt and its sampling settings are in the HTTP body."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
-    PROMPT_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     MAX_TOKENS_FIELD_NUMBER: _builtins.int
-    TEMPERATURE_FIELD_NUMBER: _builtins.int
-    TOP_P_FIELD_NUMBER: _builtins.int
-    TOP_K_FIELD_NUMBER: _builtins.int
-    SEED_FIELD_NUMBER: _builtins.int
-    STOP_FIELD_NUMBER: _builtins.int
     DECISION_ID_FIELD_NUMBER: _builtins.int
     WAITED_S_FIELD_NUMBER: _builtins.int
     WAITED_FOR_LOAD_FIELD_NUMBER: _builtins.int
@@ -254,14 +248,6 @@ class GenerateRequest(_message.Message):
     GENERATION_ID_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     RESUME_POLICY_FIELD_NUMBER: _builtins.int
-    PRESENCE_PENALTY_FIELD_NUMBER: _builtins.int
-    FREQUENCY_PENALTY_FIELD_NUMBER: _builtins.int
-    REPEAT_PENALTY_FIELD_NUMBER: _builtins.int
-    MESSAGES_FIELD_NUMBER: _builtins.int
-    CHAT_OPTIONS_JSON_FIELD_NUMBER: _builtins.int
-    EMBED_FIELD_NUMBER: _builtins.int
-    DIMENSIONS_FIELD_NUMBER: _builtins.int
-    LOGPROBS_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     SPARE_COPIES_FIELD_NUMBER: _builtins.int
     TIME_LEFT_S_FIELD_NUMBER: _builtins.int
@@ -269,7 +255,6 @@ class GenerateRequest(_message.Message):
     TENANT_WEIGHT_FIELD_NUMBER: _builtins.int
     ASKED_PRIORITY_FIELD_NUMBER: _builtins.int
     CACHE_PEER_FIELD_NUMBER: _builtins.int
-    INHERITED_SAMPLING_FIELD_NUMBER: _builtins.int
     REPORTS_START_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
     BACKGROUND_FIELD_NUMBER: _builtins.int
@@ -279,24 +264,15 @@ class GenerateRequest(_message.Message):
     REPLICA_FIELD_NUMBER: _builtins.int
     STARTS_REPLICA_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    REPORTS_ACCEPTANCE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the worker generates one."""
     model: _builtins.str
     """Catalogue name of the model, 1-128 characters. Required."""
-    prompt: _builtins.str
-    """The prompt, 1 byte to 8 MiB and within the model's context window. Required unless messages or embed is set."""
     priority: _builtins.int
     """0-9; higher is served first. 0: the default, lowest."""
     max_tokens: _builtins.int
-    """Maximum tokens to generate, up to the model's limit. 0: the model's default."""
-    temperature: _builtins.float
-    """0.0-2.0. 0 (and absent): greedy, the most likely token each time."""
-    top_p: _builtins.float
-    """Nucleus sampling, above 0.0 and up to 1.0. 0: disabled, like 1.0. Ignored when greedy."""
-    top_k: _builtins.int
-    """Sample from the k most likely tokens, 1-1,000. 0: disabled. Ignored when greedy."""
-    seed: _builtins.int
-    """Seed of the sampler. Absent: chosen by the worker. Ignored when greedy."""
+    """The body's limit on output tokens, from which the worker predicts the run time. 0: none."""
     decision_id: _builtins.str
     """ScheduleResponse.decision_id of the decision that routed the request here. Empty: none."""
     waited_s: _builtins.float
@@ -315,22 +291,6 @@ class GenerateRequest(_message.Message):
     """
     resume_policy: Global___ResumePolicy.ValueType
     """How to resume the generation."""
-    presence_penalty: _builtins.float
-    """-2.0 to 2.0. Positive values penalise tokens that were already generated. 0: none."""
-    frequency_penalty: _builtins.float
-    """-2.0 to 2.0, applied once per earlier occurrence of the token. 0: none."""
-    repeat_penalty: _builtins.float
-    """The repetition penalty of llama.cpp and vLLM, above 0.0 and up to 2.0: it divides the logits of generated tokens. 0 or 1.0: none."""
-    chat_options_json: _builtins.str
-    """A JSON object of further OpenAI chat parameters (tools, tool_choice, response_format). An engine without a chat API rejects them by
-    name. Empty: none.
-    """
-    dimensions: _builtins.int
-    """The embedding size, for models that can shorten their embeddings, up to 65,536. 0: all dimensions."""
-    logprobs: _builtins.int
-    """Return each token's log probability and this many top alternatives, 0-20, as OpenAI-style "logprobs" in Token.delta_json. Engines
-    without logprobs reject it. Absent: none.
-    """
     traceparent: _builtins.str
     """As in ScheduleRequest."""
     time_left_s: _builtins.float
@@ -352,8 +312,8 @@ class GenerateRequest(_message.Message):
     Empty: none.
     """
     reports_start: _builtins.bool
-    """Report the start of a request that has waited at once, with a Progress. Forward then also sends GenerationAccepted, if the request
-    waits or `model` is an alias.
+    """Report the start of a request that has waited at once, with a Progress. GenerationAccepted is then sent too, if the request waits or
+    `model` is an alias.
     """
     caller: _builtins.str
     """Who sent the request to the gateway, such as its API key's name; see ExpireModel. Only the first 256 characters count. Unless the
@@ -374,36 +334,18 @@ class GenerateRequest(_message.Message):
     callers without a credential. From a caller that is no gateway or operator, it only divides that caller's own caches. Absent: `tenant`,
     or else the RPC's caller.
     """
-    @_builtins.property
-    def stop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Stop strings, which are not included in the output: at most 8, of 1-64 characters each."""
-
+    reports_acceptance: _builtins.bool
+    """Always send GenerationAccepted. Most callers need nothing from it, and it costs both sides a wake-up."""
     @_builtins.property
     def generated(self) -> Global___Generated:
-        """The output that the caller already has, from which to resume. Token indexes continue from it, and max_tokens includes it. Absent: a new
-        generation.
-        """
-
-    @_builtins.property
-    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChatMessage]:
-        """A conversation to reply to, instead of prompt: 1-10,000 messages, at most 8 MiB in total. Rejected if the model has no chat template."""
-
-    @_builtins.property
-    def embed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Inputs to embed, instead of prompt: 1-2,048 non-empty strings, at most 8 MiB in total. Each yields one Token whose delta_json has
-        "embedding": little-endian float32 values in base64. Rejected if the model has no embeddings.
+        """The output that the caller already has, from which to resume. The worker reruns the request if its model cannot continue
+        that text. Absent: a new generation.
         """
 
     @_builtins.property
     def spare_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Copied from ScheduleResponse, at most 16. If this request's load needs memory, the idle ones are evicted first. Empty: the worker's
         eviction policy decides.
-        """
-
-    @_builtins.property
-    def inherited_sampling(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Sampling settings that the llama-server engine takes from the model's file, or else from llama.cpp's defaults, instead of from this
-        request: up to 16 of llama.cpp's names, such as "temperature" or "min_p". Other engines ignore it. Empty: the request has them all.
         """
 
     @_builtins.property
@@ -415,14 +357,8 @@ class GenerateRequest(_message.Message):
         *,
         request_id: _builtins.str = ...,
         model: _builtins.str = ...,
-        prompt: _builtins.str = ...,
         priority: _builtins.int = ...,
         max_tokens: _builtins.int = ...,
-        temperature: _builtins.float = ...,
-        top_p: _builtins.float = ...,
-        top_k: _builtins.int = ...,
-        seed: _builtins.int | None = ...,
-        stop: _abc.Iterable[_builtins.str] | None = ...,
         decision_id: _builtins.str = ...,
         waited_s: _builtins.float = ...,
         waited_for_load: _builtins.bool = ...,
@@ -430,14 +366,6 @@ class GenerateRequest(_message.Message):
         generation_id: _builtins.bytes = ...,
         attempt: _builtins.int = ...,
         resume_policy: Global___ResumePolicy.ValueType = ...,
-        presence_penalty: _builtins.float = ...,
-        frequency_penalty: _builtins.float = ...,
-        repeat_penalty: _builtins.float = ...,
-        messages: _abc.Iterable[Global___ChatMessage] | None = ...,
-        chat_options_json: _builtins.str = ...,
-        embed: _abc.Iterable[_builtins.str] | None = ...,
-        dimensions: _builtins.int = ...,
-        logprobs: _builtins.int | None = ...,
         traceparent: _builtins.str = ...,
         spare_copies: _abc.Iterable[_builtins.str] | None = ...,
         time_left_s: _builtins.float = ...,
@@ -445,7 +373,6 @@ class GenerateRequest(_message.Message):
         tenant_weight: _builtins.float = ...,
         asked_priority: _builtins.int = ...,
         cache_peer: _builtins.str = ...,
-        inherited_sampling: _abc.Iterable[_builtins.str] | None = ...,
         reports_start: _builtins.bool = ...,
         caller: _builtins.str = ...,
         background: _builtins.bool = ...,
@@ -455,57 +382,17 @@ class GenerateRequest(_message.Message):
         replica: _builtins.int = ...,
         starts_replica: _builtins.bool = ...,
         owner: _builtins.str | None = ...,
+        reports_acceptance: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_owner", b"_owner", "_seed", b"_seed", "generated", b"generated", "logprobs", b"logprobs", "owner", b"owner", "seed", b"seed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_owner", b"_owner", "generated", b"generated", "owner", b"owner"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_owner", b"_owner", "_seed", b"_seed", "asked_priority", b"asked_priority", "attempt", b"attempt", "background", b"background", "cache_peer", b"cache_peer", "caller", b"caller", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "inherited_sampling", b"inherited_sampling", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "owner", b"owner", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "replica", b"replica", "reports_start", b"reports_start", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "session", b"session", "spare_copies", b"spare_copies", "starts_replica", b"starts_replica", "stop", b"stop", "temperature", b"temperature", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_owner", b"_owner", "asked_priority", b"asked_priority", "attempt", b"attempt", "background", b"background", "cache_peer", b"cache_peer", "caller", b"caller", "decision_id", b"decision_id", "generated", b"generated", "generation_id", b"generation_id", "max_tokens", b"max_tokens", "model", b"model", "owner", b"owner", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "replica", b"replica", "reports_acceptance", b"reports_acceptance", "reports_start", b"reports_start", "request_id", b"request_id", "resume_policy", b"resume_policy", "session", b"session", "spare_copies", b"spare_copies", "starts_replica", b"starts_replica", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__logprobs: _TypeAlias = _typing.Literal["logprobs"]  # noqa: Y015
-    _WhichOneofArgType__logprobs: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs"]  # noqa: Y015
     _WhichOneofReturnType__owner: _TypeAlias = _typing.Literal["owner"]  # noqa: Y015
     _WhichOneofArgType__owner: _TypeAlias = _typing.Literal["_owner", b"_owner"]  # noqa: Y015
-    _WhichOneofReturnType__seed: _TypeAlias = _typing.Literal["seed"]  # noqa: Y015
-    _WhichOneofArgType__seed: _TypeAlias = _typing.Literal["_seed", b"_seed"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__logprobs) -> _WhichOneofReturnType__logprobs | None: ...
-    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__owner) -> _WhichOneofReturnType__owner | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__seed) -> _WhichOneofReturnType__seed | None: ...
 
-Global___GenerateRequest: _TypeAlias = GenerateRequest  # noqa: Y015
-
-@_typing.final
-class ChatMessage(_message.Message):
-    """One message of a conversation."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ROLE_FIELD_NUMBER: _builtins.int
-    CONTENT_FIELD_NUMBER: _builtins.int
-    MORE_JSON_FIELD_NUMBER: _builtins.int
-    role: _builtins.str
-    """The author's role, 1-64 characters: system, user, assistant or tool. Required."""
-    content: _builtins.str
-    """The message text. May be empty."""
-    more_json: _builtins.str
-    """A JSON object with the message's other OpenAI fields (name, tool_calls, tool_call_id, multi-part content), which override the fields
-    above. Empty: none.
-    """
-    def __init__(
-        self,
-        *,
-        role: _builtins.str = ...,
-        content: _builtins.str = ...,
-        more_json: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "more_json", b"more_json", "role", b"role"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ChatMessage: _TypeAlias = ChatMessage  # noqa: Y015
+Global___RequestEnvelope: _TypeAlias = RequestEnvelope  # noqa: Y015
 
 @_typing.final
 class Generated(_message.Message):
@@ -513,7 +400,6 @@ class Generated(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    IDS_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
@@ -522,11 +408,10 @@ class Generated(_message.Message):
     APPROXIMATE_BECAUSE_FIELD_NUMBER: _builtins.int
     HANDED_OVER_S_FIELD_NUMBER: _builtins.int
     HANDED_OVER_BY_FIELD_NUMBER: _builtins.int
-    SEED_WAS_CHOSEN_FIELD_NUMBER: _builtins.int
     text: _builtins.str
-    """Text of the tokens received, at most 8 MiB. Required if there are no ids, or if the resuming engine has another vocabulary."""
+    """Text of the tokens received, at most 8 MiB. Required."""
     tokens: _builtins.int
-    """The number of tokens received, at most max_tokens. It must equal the number of ids, if any. 0: the number of ids."""
+    """The number of tokens received, 1-1,048,576. They count toward the body's limit on output tokens."""
     fingerprint: _builtins.str
     """The fingerprint from the first worker's GenerationAccepted or GenerationStarted. Empty: unknown, so the resume is approximate."""
     resumes: _builtins.int
@@ -541,18 +426,9 @@ class Generated(_message.Message):
     """The worker that migrated the generation, from which its KV cache is fetched if possible. generation_id must be unchanged. Empty: repeat
     the prefill.
     """
-    seed_was_chosen: _builtins.bool
-    """The request's `seed` is the one that the first worker chose. False: it is the caller's own, so the output is reproduced exactly where
-    the engine can, whatever the resume policy.
-    """
-    @_builtins.property
-    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Ids of the tokens received, in order, at most max_tokens. Empty if the engine gave no ids (-1)."""
-
     def __init__(
         self,
         *,
-        ids: _abc.Iterable[_builtins.int] | None = ...,
         text: _builtins.str = ...,
         tokens: _builtins.int = ...,
         fingerprint: _builtins.str = ...,
@@ -561,11 +437,10 @@ class Generated(_message.Message):
         approximate_because: _builtins.str = ...,
         handed_over_s: _builtins.float | None = ...,
         handed_over_by: _builtins.str = ...,
-        seed_was_chosen: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_handed_over_s", b"_handed_over_s", "handed_over_s", b"handed_over_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handed_over_s", b"_handed_over_s", "approximate_because", b"approximate_because", "exactness", b"exactness", "fingerprint", b"fingerprint", "handed_over_by", b"handed_over_by", "handed_over_s", b"handed_over_s", "ids", b"ids", "resumes", b"resumes", "seed_was_chosen", b"seed_was_chosen", "text", b"text", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handed_over_s", b"_handed_over_s", "approximate_because", b"approximate_because", "exactness", b"exactness", "fingerprint", b"fingerprint", "handed_over_by", b"handed_over_by", "handed_over_s", b"handed_over_s", "resumes", b"resumes", "text", b"text", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__handed_over_s: _TypeAlias = _typing.Literal["handed_over_s"]  # noqa: Y015
     _WhichOneofArgType__handed_over_s: _TypeAlias = _typing.Literal["_handed_over_s", b"_handed_over_s"]  # noqa: Y015
@@ -574,13 +449,14 @@ class Generated(_message.Message):
 Global___Generated: _TypeAlias = Generated  # noqa: Y015
 
 @_typing.final
-class GenerateResponse(_message.Message):
-    """One event of a generation. The order is: accepted, tokens, completion. Clients must skip unknown event types."""
+class ForwardResponse(_message.Message):
+    """One event of a generation. The order is: accepted if it was asked for, started for a stream, http, completion.
+    Clients must skip unknown event types.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     ACCEPTED_FIELD_NUMBER: _builtins.int
-    TOKEN_FIELD_NUMBER: _builtins.int
     COMPLETION_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
@@ -593,47 +469,42 @@ class GenerateResponse(_message.Message):
         """The request is in the worker's queue."""
 
     @_builtins.property
-    def token(self) -> Global___Token:
-        """The next token."""
-
-    @_builtins.property
     def completion(self) -> Global___Completion:
         """The generation is complete."""
 
     @_builtins.property
     def progress(self) -> Global___Progress:
-        """A heartbeat, sent once a second while there is nothing else to send. With a generation_id it may precede accepted. With the
+        """A heartbeat, sent once a second while there is nothing else to send. It may precede accepted. With the
         metadata `roost-heartbeats`, it is also sent while the request is still arriving.
         """
 
     @_builtins.property
     def started(self) -> Global___GenerationStarted:
-        """Sent before the first token, with details that were not known at acceptance."""
+        """Sent before a stream's first part, with details that the caller does not know yet."""
 
     @_builtins.property
     def http(self) -> Global___HttpChunk:
-        """A part of the model server's response. Sent only by Forward."""
+        """A part of the model server's response."""
 
     def __init__(
         self,
         *,
         accepted: Global___GenerationAccepted | None = ...,
-        token: Global___Token | None = ...,
         completion: Global___Completion | None = ...,
         progress: Global___Progress | None = ...,
         started: Global___GenerationStarted | None = ...,
         http: Global___HttpChunk | None = ...,
         mobility: Global___Mobility.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "http", b"http", "progress", b"progress", "started", b"started", "token", b"token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "http", b"http", "progress", b"progress", "started", b"started"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "http", b"http", "mobility", b"mobility", "progress", b"progress", "started", b"started", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "http", b"http", "mobility", b"mobility", "progress", b"progress", "started", b"started"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["accepted", "token", "completion", "progress", "started", "http"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["accepted", "completion", "progress", "started", "http"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
-Global___GenerateResponse: _TypeAlias = GenerateResponse  # noqa: Y015
+Global___ForwardResponse: _TypeAlias = ForwardResponse  # noqa: Y015
 
 @_typing.final
 class ForwardRequest(_message.Message):
@@ -664,14 +535,14 @@ class ForwardRequest(_message.Message):
     deterministic: _builtins.bool
     """Sampling is greedy or seeded, so a rerun should repeat the response."""
     generate_defaults: _builtins.bool
-    """For a completion: a limit or a sampling filter that neither the body nor the model's settings have is Generate's, not the server's."""
+    """Where neither the body nor the model's settings say otherwise, use the model's default limit on output tokens and no sampling filter,
+    instead of the server's defaults.
+    """
     forwards_priority: _builtins.bool
     """The envelope's priority also orders the queue of a server that is known to read one, unless the body has its own."""
     @_builtins.property
-    def envelope(self) -> Global___GenerateRequest:
-        """The model, priority, decision, generation id and attempt, as for Generate. Its prompt and sampling fields stay unset.
-        generated.text and generated.tokens ask for a continuation of that text; the worker reruns the request if its server cannot continue.
-        """
+    def envelope(self) -> Global___RequestEnvelope:
+        """The model, priority, decision, generation id and attempt. Required."""
 
     @_builtins.property
     def headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -680,7 +551,7 @@ class ForwardRequest(_message.Message):
     def __init__(
         self,
         *,
-        envelope: Global___GenerateRequest | None = ...,
+        envelope: Global___RequestEnvelope | None = ...,
         method: _builtins.str = ...,
         path: _builtins.str = ...,
         headers: _abc.Iterable[_builtins.str] | None = ...,
@@ -753,9 +624,7 @@ class GenerationAccepted(_message.Message):
     WORKER_ID_FIELD_NUMBER: _builtins.int
     CACHE_RESULT_FIELD_NUMBER: _builtins.int
     QUEUE_POSITION_FIELD_NUMBER: _builtins.int
-    SEED_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
-    RESUMED_FROM_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
     IS_WAITING_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
@@ -766,16 +635,12 @@ class GenerationAccepted(_message.Message):
     """The result of the model cache lookup."""
     queue_position: _builtins.int
     """Accepted requests ahead of it. 0: it is next."""
-    seed: _builtins.int
-    """The seed in use: the caller's, or one chosen by the worker. Send it when resuming. Absent: greedy sampling."""
     fingerprint: _builtins.str
     """Identifies everything besides the request that affects output: engine, weights and batch shapes. Equal fingerprints give equal output.
     Empty: the model is not loaded yet, and GenerationStarted will carry it.
     """
-    resumed_from: _builtins.int
-    """The index of the first token in this stream. 0: a new generation."""
     model: _builtins.str
-    """The model that will serve it, with any alias resolved. Empty: an older worker."""
+    """The model that will serve it, with any alias resolved."""
     is_waiting: _builtins.bool
     """With `reports_start`: it has no slot yet."""
     def __init__(
@@ -785,27 +650,21 @@ class GenerationAccepted(_message.Message):
         worker_id: _builtins.str = ...,
         cache_result: _messages_pb2.CacheResult.ValueType = ...,
         queue_position: _builtins.int = ...,
-        seed: _builtins.int | None = ...,
         fingerprint: _builtins.str = ...,
-        resumed_from: _builtins.int = ...,
         model: _builtins.str = ...,
         is_waiting: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_seed", b"_seed", "seed", b"seed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seed", b"_seed", "cache_result", b"cache_result", "fingerprint", b"fingerprint", "is_waiting", b"is_waiting", "model", b"model", "queue_position", b"queue_position", "request_id", b"request_id", "resumed_from", b"resumed_from", "seed", b"seed", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_result", b"cache_result", "fingerprint", b"fingerprint", "is_waiting", b"is_waiting", "model", b"model", "queue_position", b"queue_position", "request_id", b"request_id", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__seed: _TypeAlias = _typing.Literal["seed"]  # noqa: Y015
-    _WhichOneofArgType__seed: _TypeAlias = _typing.Literal["_seed", b"_seed"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__seed) -> _WhichOneofReturnType__seed | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GenerationAccepted: _TypeAlias = GenerationAccepted  # noqa: Y015
 
 @_typing.final
 class GenerationStarted(_message.Message):
-    """The engine has started. Sent for a resumed generation, or if the fingerprint differs from the one in GenerationAccepted (as after a
-    load).
-    """
+    """The engine has started a stream. Sent unless it is a new generation whose fingerprint GenerationAccepted has given."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -876,40 +735,6 @@ class Progress(_message.Message):
 Global___Progress: _TypeAlias = Progress  # noqa: Y015
 
 @_typing.final
-class Token(_message.Message):
-    """One generated token."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INDEX_FIELD_NUMBER: _builtins.int
-    ID_FIELD_NUMBER: _builtins.int
-    TEXT_FIELD_NUMBER: _builtins.int
-    DELTA_JSON_FIELD_NUMBER: _builtins.int
-    index: _builtins.int
-    """The token's position in the whole generation. It counts without gaps from GenerationAccepted.resumed_from."""
-    id: _builtins.int
-    """The token's id in the model's vocabulary. 0 is a valid id. -1: the engine does not report ids."""
-    text: _builtins.str
-    """The text that this token completes. May be empty while a character is incomplete."""
-    delta_json: _builtins.str
-    """A JSON object with non-text output under its OpenAI names (reasoning_content, tool_calls, logprobs). Empty: none."""
-    def __init__(
-        self,
-        *,
-        index: _builtins.int = ...,
-        id: _builtins.int = ...,
-        text: _builtins.str = ...,
-        delta_json: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta_json", b"delta_json", "id", b"id", "index", b"index", "text", b"text"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Token: _TypeAlias = Token  # noqa: Y015
-
-@_typing.final
 class Timings(_message.Message):
     """The seconds that a request spent in each phase."""
 
@@ -930,7 +755,7 @@ class Timings(_message.Message):
     """From the first token to the last."""
     restart_s: _builtins.float
     """The part of load_s that came after queued_s: the model restarted while the request was back in the queue.
-    0: it did not, or the sender is a gateway or an older worker.
+    0: it did not.
     """
     def __init__(
         self,
@@ -1144,7 +969,7 @@ class ExpireModelRequest(_message.Message):
     model: _builtins.str
     """Catalogue name or alias, 1-128 characters. A LoRA adapter stands for its base model. Required."""
     caller: _builtins.str
-    """As in GenerateRequest."""
+    """As in RequestEnvelope."""
     def __init__(
         self,
         *,
@@ -1188,7 +1013,7 @@ class KeepModelRequest(_message.Message):
     model: _builtins.str
     """As in ExpireModelRequest. Required."""
     caller: _builtins.str
-    """As in GenerateRequest."""
+    """As in RequestEnvelope."""
     keep_s: _builtins.float
     """Seconds from now, 0 or more. It may be infinite. The model is still evicted if another needs its memory."""
     def __init__(
@@ -1576,7 +1401,7 @@ class Conversation(_message.Message):
     fingerprint: _builtins.str
     """The engine, weights and LoRA adapter that computed it."""
     tenant: _builtins.str
-    """Its owner, as in GenerateRequest. Empty: none."""
+    """Its owner, as in RequestEnvelope. Empty: none."""
     text: _builtins.bytes
     """The prompt of its last request, at most 2 MiB."""
     prompt_tokens: _builtins.int
@@ -1836,7 +1661,7 @@ class ExportStateRequest(_message.Message):
 
     GENERATION_ID_FIELD_NUMBER: _builtins.int
     generation_id: _builtins.bytes
-    """GenerateRequest.generation_id of the generation, 16 bytes. Required."""
+    """RequestEnvelope.generation_id of the generation, 16 bytes. Required."""
     def __init__(
         self,
         *,

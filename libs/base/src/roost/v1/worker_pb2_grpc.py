@@ -35,15 +35,10 @@ class WorkerStub:
         Args:
             channel: A grpc.Channel.
         """
-        self.Generate = channel.unary_stream(
-                '/roost.v1.Worker/Generate',
-                request_serializer=roost_dot_v1_dot_worker__pb2.GenerateRequest.SerializeToString,
-                response_deserializer=roost_dot_v1_dot_worker__pb2.GenerateResponse.FromString,
-                _registered_method=True)
         self.Forward = channel.unary_stream(
                 '/roost.v1.Worker/Forward',
                 request_serializer=roost_dot_v1_dot_worker__pb2.ForwardRequest.SerializeToString,
-                response_deserializer=roost_dot_v1_dot_worker__pb2.GenerateResponse.FromString,
+                response_deserializer=roost_dot_v1_dot_worker__pb2.ForwardResponse.FromString,
                 _registered_method=True)
         self.LoadModel = channel.unary_unary(
                 '/roost.v1.Worker/LoadModel',
@@ -121,16 +116,9 @@ class WorkerServicer:
     """Holds models and runs requests on them.
     """
 
-    def Generate(self, request, context):
-        """Streams a new or resumed generation. Cancelling the call frees the slot within one token.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Forward(self, request, context):
-        """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
-        arrives as http events, with no accepted event before them. UNIMPLEMENTED: the model's engine has no HTTP server.
+        """Runs an HTTP inference request on a model, new or resumed, and streams the response. Cancelling the call frees the slot within one
+        token. NOT_SERVED_HERE: the model takes the request only in another form, which the message names.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -239,15 +227,10 @@ class WorkerServicer:
 
 def add_WorkerServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Generate': grpc.unary_stream_rpc_method_handler(
-                    servicer.Generate,
-                    request_deserializer=roost_dot_v1_dot_worker__pb2.GenerateRequest.FromString,
-                    response_serializer=roost_dot_v1_dot_worker__pb2.GenerateResponse.SerializeToString,
-            ),
             'Forward': grpc.unary_stream_rpc_method_handler(
                     servicer.Forward,
                     request_deserializer=roost_dot_v1_dot_worker__pb2.ForwardRequest.FromString,
-                    response_serializer=roost_dot_v1_dot_worker__pb2.GenerateResponse.SerializeToString,
+                    response_serializer=roost_dot_v1_dot_worker__pb2.ForwardResponse.SerializeToString,
             ),
             'LoadModel': grpc.unary_unary_rpc_method_handler(
                     servicer.LoadModel,
@@ -332,33 +315,6 @@ class Worker:
     """
 
     @staticmethod
-    def Generate(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/roost.v1.Worker/Generate',
-            roost_dot_v1_dot_worker__pb2.GenerateRequest.SerializeToString,
-            roost_dot_v1_dot_worker__pb2.GenerateResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def Forward(request,
             target,
             options=(),
@@ -374,7 +330,7 @@ class Worker:
             target,
             '/roost.v1.Worker/Forward',
             roost_dot_v1_dot_worker__pb2.ForwardRequest.SerializeToString,
-            roost_dot_v1_dot_worker__pb2.GenerateResponse.FromString,
+            roost_dot_v1_dot_worker__pb2.ForwardResponse.FromString,
             options,
             channel_credentials,
             insecure,

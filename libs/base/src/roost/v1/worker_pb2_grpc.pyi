@@ -33,11 +33,9 @@ class WorkerStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> WorkerAsyncStub: ...
-    Generate: _grpc.UnaryStreamMultiCallable[_worker_pb2.GenerateRequest, _worker_pb2.GenerateResponse]
-    """Streams a new or resumed generation. Cancelling the call frees the slot within one token."""
-    Forward: _grpc.UnaryStreamMultiCallable[_worker_pb2.ForwardRequest, _worker_pb2.GenerateResponse]
-    """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
-    arrives as http events, with no accepted event before them. UNIMPLEMENTED: the model's engine has no HTTP server.
+    Forward: _grpc.UnaryStreamMultiCallable[_worker_pb2.ForwardRequest, _worker_pb2.ForwardResponse]
+    """Runs an HTTP inference request on a model, new or resumed, and streams the response. Cancelling the call frees the slot within one
+    token. NOT_SERVED_HERE: the model takes the request only in another form, which the message names.
     """
     LoadModel: _grpc.UnaryUnaryMultiCallable[_worker_pb2.WorkerLoadModelRequest, _worker_pb2.WorkerLoadModelResponse]
     """Loads a model and returns when it is ready."""
@@ -77,11 +75,9 @@ class WorkerAsyncStub(WorkerStub):
     """Holds models and runs requests on them."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Generate: _aio.UnaryStreamMultiCallable[_worker_pb2.GenerateRequest, _worker_pb2.GenerateResponse]  # type: ignore[assignment]
-    """Streams a new or resumed generation. Cancelling the call frees the slot within one token."""
-    Forward: _aio.UnaryStreamMultiCallable[_worker_pb2.ForwardRequest, _worker_pb2.GenerateResponse]  # type: ignore[assignment]
-    """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
-    arrives as http events, with no accepted event before them. UNIMPLEMENTED: the model's engine has no HTTP server.
+    Forward: _aio.UnaryStreamMultiCallable[_worker_pb2.ForwardRequest, _worker_pb2.ForwardResponse]  # type: ignore[assignment]
+    """Runs an HTTP inference request on a model, new or resumed, and streams the response. Cancelling the call frees the slot within one
+    token. NOT_SERVED_HERE: the model takes the request only in another form, which the message names.
     """
     LoadModel: _aio.UnaryUnaryMultiCallable[_worker_pb2.WorkerLoadModelRequest, _worker_pb2.WorkerLoadModelResponse]  # type: ignore[assignment]
     """Loads a model and returns when it is ready."""
@@ -120,21 +116,13 @@ class WorkerServicer(metaclass=_abc_1.ABCMeta):
     """Holds models and runs requests on them."""
 
     @_abc_1.abstractmethod
-    def Generate(
-        self,
-        request: _worker_pb2.GenerateRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_worker_pb2.GenerateResponse], _abc.AsyncIterator[_worker_pb2.GenerateResponse]]:
-        """Streams a new or resumed generation. Cancelling the call frees the slot within one token."""
-
-    @_abc_1.abstractmethod
     def Forward(
         self,
         request: _worker_pb2.ForwardRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_worker_pb2.GenerateResponse], _abc.AsyncIterator[_worker_pb2.GenerateResponse]]:
-        """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
-        arrives as http events, with no accepted event before them. UNIMPLEMENTED: the model's engine has no HTTP server.
+    ) -> _typing.Union[_abc.Iterator[_worker_pb2.ForwardResponse], _abc.AsyncIterator[_worker_pb2.ForwardResponse]]:
+        """Runs an HTTP inference request on a model, new or resumed, and streams the response. Cancelling the call frees the slot within one
+        token. NOT_SERVED_HERE: the model takes the request only in another form, which the message names.
         """
 
     @_abc_1.abstractmethod

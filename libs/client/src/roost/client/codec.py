@@ -3,65 +3,32 @@
 from collections.abc import Iterable
 
 from roost.client.results import (
-    Accepted,
     ClusterState,
-    Completed,
     Decision,
-    FinishReason,
     ModelForecast,
     ModelSnapshot,
     PassedOverWorker,
     Plane,
     PlannedAction,
     PlannedStep,
-    Progress,
-    Timings,
-    Token,
-    Usage,
     WorkerOutcome,
     WorkerSnapshot,
 )
 from roost.cluster.values import attributes, copy_as
-from roost.cluster.worker_state import MODEL_FLAGS, CacheResult, CatalogueModel, Liveness
-from roost.flow.stream_events import Exactness, Phase, ResumePolicy, Started
-from roost.flow.transcript import ResumeState
+from roost.cluster.worker_state import MODEL_FLAGS, CatalogueModel, Liveness
 from roost.placement.decision import Action, Move
 from roost.service.codec.catalogue import group_from_wire
 from roost.service.codec.decisions import ACTION_OF
 from roost.service.codec.workers import LIVENESSES, state_from_wire
 from roost.service.peer_network import address_to_dial
 from roost.service.process.slices import collect_in_slices
-from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2, worker_pb2
+from roost.v1 import coordinator_pb2, scheduler_pb2
 
 _PLANES = {scheduler_pb2.PLANE_CENTRAL: Plane.CENTRAL, scheduler_pb2.PLANE_GOSSIP: Plane.GOSSIP}
 _LIVENESS = {number: liveness for liveness, number in LIVENESSES.items()}
-_CACHE_RESULTS = {
-    messages_pb2.CACHE_RESULT_HIT: CacheResult.HIT,
-    messages_pb2.CACHE_RESULT_COLD_START: CacheResult.COLD_START,
-    messages_pb2.CACHE_RESULT_JOIN: CacheResult.JOIN,
-}
 _PLANNED = {
     coordinator_pb2.PLANNED_ACTION_LOAD: PlannedAction.LOAD,
     coordinator_pb2.PLANNED_ACTION_MOVE: PlannedAction.MOVE,
-}
-PHASES = {
-    worker_pb2.GENERATION_PHASE_QUEUED: Phase.QUEUED,
-    worker_pb2.GENERATION_PHASE_LOADING: Phase.LOADING,
-    worker_pb2.GENERATION_PHASE_PREFILL: Phase.PREFILL,
-    worker_pb2.GENERATION_PHASE_DECODE: Phase.DECODE,
-}
-_EXACTNESS = {worker_pb2.EXACTNESS_EXACT: Exactness.EXACT, worker_pb2.EXACTNESS_APPROXIMATE: Exactness.APPROXIMATE}
-EXACTNESS_TO_WIRE = {exactness: wire for wire, exactness in _EXACTNESS.items()}
-RESUME_POLICIES = {
-    ResumePolicy.EXACT: worker_pb2.RESUME_POLICY_EXACT,
-    ResumePolicy.FAST: worker_pb2.RESUME_POLICY_FAST,
-    ResumePolicy.NEVER: worker_pb2.RESUME_POLICY_NEVER,
-}
-FINISH_REASONS = {
-    worker_pb2.FINISH_REASON_STOP: FinishReason.STOP,
-    worker_pb2.FINISH_REASON_LENGTH: FinishReason.LENGTH,
-    worker_pb2.FINISH_REASON_TOOL_CALLS: FinishReason.TOOL_CALLS,
-    worker_pb2.FINISH_REASON_CONTENT_FILTER: FinishReason.CONTENT_FILTER,
 }
 
 
@@ -87,61 +54,6 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         cache_peer=wire.cache_peer,
         replica=wire.replica,
         short_context_tokens=wire.short_context_tokens,
-    )
-
-
-def accepted_from_wire(wire: worker_pb2.GenerationAccepted) -> Accepted:
-    return Accepted(
-        wire.request_id,
-        wire.worker_id,
-        _CACHE_RESULTS.get(wire.cache_result),
-        wire.queue_position,
-        wire.seed if wire.HasField("seed") else None,
-        wire.fingerprint,
-        wire.resumed_from,
-        wire.model,
-        wire.is_waiting,
-    )
-
-
-def started_from_wire(wire: worker_pb2.GenerationStarted) -> Started:
-    return Started(wire.fingerprint, _EXACTNESS.get(wire.exactness, Exactness.UNKNOWN), wire.approximate_because)
-
-
-def progress_from_wire(wire: worker_pb2.Progress) -> Progress:
-    return Progress(
-        PHASES.get(wire.phase, Phase.UNKNOWN), wire.ahead, wire.fraction, wire.eta_s, wire.fetched_bytes, wire.fetch_total_bytes
-    )
-
-
-def resume_state_to_wire(state: ResumeState) -> worker_pb2.Generated:
-    """Encode the output generated so far, so that another worker can resume the generation."""
-    return worker_pb2.Generated(
-        ids=state.ids,
-        text=state.text,
-        tokens=len(state.tokens),
-        fingerprint=state.fingerprint,
-        resumes=state.resumes,
-        exactness=EXACTNESS_TO_WIRE.get(state.exactness, worker_pb2.EXACTNESS_UNSPECIFIED),
-        approximate_because=state.approximate_because,
-        handed_over_s=state.handed_over_s,
-        handed_over_by=state.handed_over_by,
-    )
-
-
-def token_from_wire(wire: worker_pb2.Token) -> Token:
-    return Token(wire.index, wire.id, wire.text, wire.delta_json)
-
-
-def completed_from_wire(wire: worker_pb2.Completion) -> Completed:
-    return Completed(
-        finish_reason=FINISH_REASONS.get(wire.finish_reason, FinishReason.UNKNOWN),
-        usage=Usage(wire.usage.prompt_tokens, wire.usage.completion_tokens, wire.usage.cached_tokens, wire.usage.is_estimate),
-        timings=Timings(wire.timings.queued_s, wire.timings.load_s, wire.timings.prefill_s, wire.timings.decode_s),
-        cache=_CACHE_RESULTS.get(wire.cache_result),
-        resumes=wire.resumes,
-        exactness=_EXACTNESS.get(wire.exactness, Exactness.UNKNOWN),
-        approximate_because=wire.approximate_because,
     )
 
 

@@ -6,47 +6,8 @@ from typing import Self
 
 from roost.cluster.memory.pool_use import PoolUse, measured_utilization, pool_uses
 from roost.cluster.models.tier_use import TierUse, tier_uses
-from roost.cluster.worker_state import CacheResult, CatalogueModel, Liveness, WorkerState
-from roost.flow.stream_events import (
-    Accepted,
-    Completed,
-    Exactness,
-    FinishReason,
-    Phase,
-    Progress,
-    Resumed,
-    ResumePolicy,
-    Timings,
-    Token,
-    Usage,
-)
+from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
 from roost.placement.decision import Action, Move
-
-__all__ = [
-    "Accepted",
-    "ClusterState",
-    "Completed",
-    "Decision",
-    "Event",
-    "Exactness",
-    "FinishReason",
-    "Generation",
-    "ModelForecast",
-    "ModelSnapshot",
-    "Phase",
-    "Plane",
-    "PlannedAction",
-    "PlannedStep",
-    "Progress",
-    "ResumePolicy",
-    "Resumed",
-    "Scheduled",
-    "Timings",
-    "Token",
-    "Usage",
-    "WorkerOutcome",
-    "WorkerSnapshot",
-]
 
 
 class Plane(enum.Enum):
@@ -114,47 +75,6 @@ class Decision:
             short_context_tokens=0,
             replica=0,
         )
-
-
-@dataclass(frozen=True, slots=True)
-class Scheduled:
-    """Event: a worker was chosen. `attempt` starts at 1. `previous` describes why the previous attempt failed, if any."""
-
-    decision: Decision
-    attempt: int
-    previous: str = ""
-
-
-Event = Scheduled | Accepted | Progress | Resumed | Token | Completed
-
-
-@dataclass(frozen=True, slots=True)
-class Generation:
-    """The result of a finished generation. `decisions` has the scheduler's choice of worker for each attempt, the successful one last.
-
-    `exactness` states whether failovers and migrations left the output unchanged. If not, `approximate_because` gives the reason.
-    """
-
-    request_id: str
-    text: str
-    tokens: tuple[Token, ...]
-    decisions: tuple[Decision, ...]
-    usage: Usage
-    timings: Timings
-    cache: CacheResult | None
-    finish_reason: FinishReason
-    resumed: tuple[Resumed, ...] = ()
-    resumes: int = 0
-    exactness: Exactness = Exactness.UNKNOWN
-    approximate_because: str = ""
-
-    @property
-    def worker_id(self) -> str:
-        return self.decisions[-1].worker_id
-
-    @property
-    def attempts(self) -> int:
-        return len(self.decisions)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from placement_cases import MODELS, worker
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.prefix import BLOCK_BYTES, MAX_BLOCKS, MAX_HASHED_BYTES, TOKEN_BYTES, block_ends, hash_prompt, hash_session, hash_text
+from roost.cluster.prefix import BLOCK_BYTES, MAX_BLOCKS, MAX_HASHED_BYTES, TOKEN_BYTES, block_ends, hash_prompt, hash_session
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig
@@ -247,7 +247,7 @@ def test_prompts_match_up_to_a_point_near_where_they_part(shared: int, one: int,
 
 def test_blocks_are_bounded() -> None:
     assert max(len(block_ends(length)) for length in (MAX_HASHED_BYTES - 1, MAX_HASHED_BYTES, 10**9)) <= MAX_BLOCKS
-    assert hash_text(["short"]).blocks == ()
+    assert hash_prompt(b"short").blocks == ()
 
 
 @pytest.mark.parametrize("prefix_bytes", [-1, BLOCK_BYTES, 2**32 - 1])

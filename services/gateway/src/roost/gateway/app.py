@@ -44,11 +44,11 @@ from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.open_requests import OpenRequests, TrackingInterceptor
 from roost.gateway.requests.reporting import RequestReporter
 from roost.gateway.requests.request import GatewayLimits
+from roost.gateway.router.router import Router
 from roost.gateway.servicers.api import SERVICE as API_SERVICE
 from roost.gateway.servicers.api import ApiServicer
 from roost.gateway.servicers.api_calls import ApiCalls
 from roost.gateway.servicers.endpoint_picker import EndpointPicker
-from roost.gateway.servicers.inference import InferenceServicer
 from roost.gateway.servicers.open_inference import OpenInferenceServicer
 from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S, GatewaySettings
 from roost.gateway.shutdown import drain
@@ -67,11 +67,12 @@ from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import ServiceMetrics
 from roost.service.telemetry.tracing import export_spans
-from roost.v1 import endpoint_picking_pb2_grpc, inference_pb2_grpc, open_inference_pb2_grpc
+from roost.v1 import endpoint_picking_pb2_grpc, open_inference_pb2_grpc
 
 STOP_GRACE_S: Final = DEFAULT_DRAIN_TIMEOUT_S
 LIVENESS: Final = "liveness"  # the health service names that Kubernetes probes of an endpoint picker use
 READINESS: Final = "readiness"
+PROXY_HEALTH: Final = "roost.v1.Inference"  # no service has this name, but the manual's proxies check it
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +117,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
     dial = partial(open_native_channel, tls=settings.cluster_tls) if settings.front == "native" else None
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(
-            RoostClient(settings.cluster, tls=settings.cluster_tls, dial_worker=dial, dial_decider=dial, names_workers=not is_one_machine)
+            Router(settings.cluster, tls=settings.cluster_tls, dial_worker=dial, dial_decider=dial, names_workers=not is_one_machine)
         )
         spans = stack.enter_context(export_spans("gateway"))
         models = ModelDirectory(client, time.monotonic)
@@ -175,10 +176,10 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         if dialled is not None:
             dialled.port, dialled.trust_domain = rpc.port, settings.trust_domain
             dialled.shares_port = settings.share_ports
-        await rpc.set_serving(True, LIVENESS, READINESS)
+        await rpc.set_serving(True, LIVENESS, READINESS, PROXY_HEALTH)
         await rpc.set_serving(cluster_access.has_keys.is_set(), READY_SERVICE)
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
-        playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
+        playground = GatewayPlayground(backend, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
         pages = stack.enter_context(
             console(
                 console_source,
@@ -204,7 +205,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
                 generations.admission.stop()
                 await rpc.set_serving(False)
                 readying.cancel()
-                await rpc.set_serving(False, READINESS, READY_SERVICE)
+                await rpc.set_serving(False, READINESS, PROXY_HEALTH, READY_SERVICE)
                 grace_s = settings.drain_timeout_s if stop_grace_s is None else stop_grace_s
                 until = time.monotonic() + grace_s
                 await drain(http, rpc, requests, generations.admission, grace_s=grace_s, shares_ports=settings.share_ports)
@@ -223,7 +224,6 @@ async def _become_ready(rpc: RpcServer, cluster_access: ClusterAccess) -> None:
 
 
 def _services(client: RoostClient, generations: Generations, backend: Backend, settings: GatewaySettings) -> Sequence[ServiceBinding]:
-    inference = InferenceServicer(client, generations)
     calls = ApiCalls(backend, generations, settings.max_body_bytes)
     open_inference = OpenInferenceServicer(client, generations, calls)
     picker = EndpointPicker(
@@ -235,11 +235,6 @@ def _services(client: RoostClient, generations: Generations, backend: Backend, s
             lambda server: api_pb2_grpc.add_InferenceServicer_to_server(ApiServicer(calls), server),
             large_methods=("Chat", "StreamChat", "Complete", "StreamComplete", "Embed", "Rerank", "CountTokens"),
             max_message_bytes=settings.max_body_bytes,
-        ),
-        ServiceBinding(
-            "roost.v1.Inference",
-            lambda server: inference_pb2_grpc.add_InferenceServicer_to_server(inference, server),
-            large_methods=("Generate", "Chat", "Embed"),
         ),
         ServiceBinding(
             "inference.GRPCInferenceService",

@@ -1,24 +1,23 @@
-"""Run an HTTP request: forward it to the model's HTTP server or, if the model has none, use the worker's `Generate` RPC."""
+"""Run an HTTP request: forward it to a worker, and turn what comes back into one reply, across failovers."""
 
 import time
 from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Final
 
 import grpc
 
-from roost.client import Completed, Phase, Progress, Scheduled
-from roost.client.forwarding import Forward
-from roost.client.requests import GenerateOptions
 from roost.cluster.errors import InvalidField, RoostError
-from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
+from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.names import PRIORITIES, check_model_name
-from roost.gateway.builtin.run import BUILTIN_ROUTES, run_builtin
+from roost.flow.stream_events import Completed, Phase, Progress
+from roost.gateway.forwarding.choices import Choices
 from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
 from roost.gateway.forwarding.joining import as_stream, joined
 from roost.gateway.forwarding.service_tier import with_flex_tier
 from roost.gateway.forwarding.summary import RequestSummary, summarize_form, summarize_json
-from roost.gateway.http.call import EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
+from roost.gateway.http.call import BODY_COPIES, EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
 from roost.gateway.http.deadlines import time_left_s
 from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_response
 from roost.gateway.http.keepalive import (
@@ -36,10 +35,19 @@ from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.models.expiry import ModelExpirer
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import GatewayEvent, GatewayRequest
+from roost.gateway.router.messages import Forward, RouteOptions, Scheduled
 from roost.relay.json_fields import split_object, value_of
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest
 from roost.relay.priority import scheduled_priority
-from roost.relay.routes import CHAT, COMPLETIONS, MISSING_ROUTE_STATUSES, ModelIn, Route, is_translated, model_in_path
+from roost.relay.routes import (
+    EMBEDDINGS,
+    MISSING_ROUTE_STATUSES,
+    TEXT_ROUTES,
+    ModelIn,
+    Route,
+    is_translated,
+    model_in_path,
+)
 from roost.relay.sse import DONE
 from roost.relay.stream_rules import continues_at_stop_strings
 from roost.service.errors import status_of
@@ -49,10 +57,10 @@ _REPLACED_IN_STREAMS: Final = (b"cache-control", b"content-type", b"x-accel-buff
 
 
 class RouteUnsupported(ApiError):
-    """The request's URL path needs an HTTP model server, but the model has none or its worker is too old to forward HTTP."""
+    """The request's URL path needs an HTTP model server, but the model has none."""
 
     def __init__(self, model: str, path: str) -> None:
-        fix = "it needs the llama-server, command or openai engine, of this release of Roost"
+        fix = "it needs the llama-server, command or openai engine"
         super().__init__(400, "invalid_request_error", "unsupported_route", f"{model} does not support {path}: {fix}", "model")
 
 
@@ -98,8 +106,59 @@ class Backend:
         `body` overrides the request's body. `path` overrides the URL path, and has `{model}` in place of the model name. With
         `is_joined`, the caller joins the stream. Raises RoostError and ApiError, including RouteUnsupported.
         """
+        summary = await self._summarize(call, route, call.body if body is None else body, path, is_joined=is_joined)
+        engine = await self.models.engine_of(summary.model)
+        if summary.has_long_stop and not continues_at_stop_strings(engine):
+            summary.can_continue = False
+        has_server = may_have_http_server(engine)
+        if not (has_server or route in TEXT_ROUTES or route is EMBEDDINGS):  # a worker says why the model has no embeddings
+            raise RouteUnsupported(summary.model, route.path)
+        is_background = summary.is_background or self._generations.admission.is_background_caller()
+        streamed = as_stream(route, summary) if is_background else None
+        if streamed is not None and continues_at_stop_strings(engine) and not self.models.adds_stop(summary.model):
+            yield await joined(route, lambda: self.send(call, route, streamed, path, is_joined=True))
+            return
+        if not has_server and route in TEXT_ROUTES and not (choices := Choices(route, summary.body)).is_one:
+            async with aclosing(self._send_each(call, route, summary, choices)) as items:
+                async for item in items:
+                    yield item
+            return
+        reply = _ForwardedReply(route, summary, time.monotonic, lambda: not is_background and self._may_stay_quiet(call, summary))
         try:
-            summary = _summarize(call, route, call.body if body is None else body, path)
+            while True:  # inlined, because another generator would add cost per token
+                with suppress(RerunNeeded):
+                    request = self._request(call, route, path or route.path, summary, reply.failover)
+                    async with aclosing(self._generations.run(request)) as events:
+                        async for event in events:
+                            if call.on_event is not None and not isinstance(event, HttpChunk):
+                                call.on_event(event)
+                                yield b""
+                            if part := reply.accept(event):
+                                if not reply.has_started:
+                                    yield reply.start(event, part)
+                                yield part
+                    break
+        except StreamComplete as complete:
+            if complete.lacks_done:
+                yield DONE
+        except RoostError as error:
+            if status_of(error) is not grpc.StatusCode.UNIMPLEMENTED:
+                raise
+            if route not in TEXT_ROUTES:
+                raise RouteUnsupported(summary.model, route.path) from error
+            if (choices := Choices(route, summary.body)).is_one:
+                raise
+            async with aclosing(self._send_each(call, route, summary, choices)) as items:
+                async for item in items:
+                    if not (reply.has_started and type(item) is StreamStart):  # keep-alive comments may have started the stream
+                        yield item
+        else:
+            if (last := reply.end()) is not None:
+                yield last
+
+    async def _summarize(self, call: HttpCall, route: Route, body: bytes, path: str, *, is_joined: bool) -> RequestSummary:
+        try:
+            summary = _summarize(call, route, body, path)
             summary.has_deadline = time_left_s(call, is_stream=summary.is_stream and not is_joined) is not None
             summary.is_joined = is_joined
         except RoostError as error:
@@ -108,46 +167,20 @@ class Backend:
         if not self.models.has_name(summary.model):
             summary.model = await self.models.spelled(summary.model)
         call.answering_model = self.models.answering_model(summary.model)
-        is_background = summary.is_background or self._generations.admission.is_background_caller()
-        streamed = as_stream(route, summary) if is_background else None
-        if streamed is not None and await self._streams_whole_text(summary.model):
-            yield await joined(route, lambda: self.send(call, route, streamed, path, is_joined=True))
-            return
-        should_forward = await self._should_forward(route, summary)
-        reply = _ForwardedReply(route, summary, time.monotonic, lambda: not is_background and self._may_stay_quiet(call, summary))
-        if should_forward:
-            try:
-                while True:  # inlined, because another generator would add cost per token
-                    with suppress(RerunNeeded):
-                        request = self._request(call, route, path or route.path, summary, reply.failover)
-                        async with aclosing(self._generations.run(request)) as events:
-                            async for event in events:
-                                if call.on_event is not None and not isinstance(event, HttpChunk):
-                                    call.on_event(event)
-                                    yield b""
-                                if part := reply.accept(event):
-                                    if not reply.has_started:
-                                        yield reply.start(event, part)
-                                    yield part
-                        break
-            except StreamComplete as complete:
-                if complete.lacks_done:
-                    yield DONE
-                return
-            except RoostError as error:
-                if status_of(error) is not grpc.StatusCode.UNIMPLEMENTED:
-                    raise
-                if route in BUILTIN_ROUTES and not summary.has_choices:  # too many choices say nothing about the model's other requests
-                    self.models.record_forward_failure(summary.model)
-            else:
-                if (last := reply.end()) is not None:
-                    yield last
-                return
-        if route not in BUILTIN_ROUTES:
-            raise RouteUnsupported(summary.model, route.path)
-        async with aclosing(run_builtin(self._generations, self.models, call, route, summary)) as items:
-            async for item in items:
-                if not (reply.has_started and type(item) is StreamStart):  # keep-alive comments may have started the stream
+        return summary
+
+    async def _send_each(self, call: HttpCall, route: Route, summary: RequestSummary, choices: Choices) -> Reply:
+        """Run each choice as a request of its own. All must come from the same model of a group."""
+        model = await self.models.choose(
+            summary.model, call.request_id, Forward(HttpRequest(route.path, summary.body), summary.prompt_start)
+        )
+        with self._generations.admission.request_memory.holding(BODY_COPIES * choices.n * len(summary.body)):
+            replies = []
+            for index, (prompt_index, body) in enumerate(choices.bodies(model)):
+                request_id = f"{call.request_id}-{index}" if index else call.request_id
+                replies.append(self.send(replace(call, request_id=request_id, prompt_index=prompt_index), route, body))
+            async with aclosing(choices.merged(replies)) as items:
+                async for item in items:
                     yield item
 
     def _may_stay_quiet(self, call: HttpCall, summary: RequestSummary) -> bool:
@@ -156,16 +189,6 @@ class Backend:
         return (
             is_early and len(summary.body) > MIN_OVERLONG_BYTES and may_be_overlong(summary.body, self.models.context_tokens(summary.model))
         )
-
-    async def _streams_whole_text(self, model: str) -> bool:
-        """Return whether the model's streams can be continued, and hold back no text for a stop string of its settings."""
-        return await self.models.engine_of(model) == LLAMA_SERVER and not self.models.adds_stop(model)
-
-    async def _should_forward(self, route: Route, summary: RequestSummary) -> bool:
-        """Return whether to forward the request as HTTP. Clears `summary.can_continue` if the model's engine cannot continue it."""
-        if summary.can_continue and summary.has_long_stop:
-            summary.can_continue = continues_at_stop_strings(await self.models.engine_of(summary.model))
-        return await self.models.may_forward(summary.model, has_fallback=route in BUILTIN_ROUTES)
 
     def _request(self, call: HttpCall, route: Route, path: str, summary: RequestSummary, failover: StreamFailover) -> GatewayRequest:
         content_type = "application/json" if route.model_in is ModelIn.JSON else call.header(b"content-type") or "application/json"
@@ -181,12 +204,14 @@ class Backend:
             call.has_generate_defaults,
             call.server_priority,
         )
-        options = GenerateOptions(
+        options = RouteOptions(
             priority=scheduled_priority(summary.priority), max_tokens=summary.max_tokens, background=summary.is_background
         )
+        if call.reports_acceptance:
+            options["reports_acceptance"] = True
         if summary.has_deadline:
             options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream and not summary.is_joined)
-        forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or _session_of(call), failover.has_sent)
+        forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or _session_of(call))
         return GatewayRequest(
             call.protocol,
             summary.model,
@@ -194,7 +219,8 @@ class Backend:
             call.request_id,
             options,
             summary.user,
-            has_fallback=call.has_fallback or route in BUILTIN_ROUTES or is_translated(route.path),
+            has_fallback=call.has_fallback or (route in TEXT_ROUTES and call.prompt_index is None) or is_translated(route.path),
+            prompt_index=call.prompt_index,
             is_joined=summary.is_joined,
         )
 
@@ -219,7 +245,7 @@ class _ForwardedReply:
         self.failover = StreamFailover(route.stream, can_continue=summary.can_continue)
         self.has_started = False
         self._summary = summary
-        self._is_flex = summary.is_background and route in (CHAT, COMPLETIONS)
+        self._is_flex = summary.is_background and route in TEXT_ROUTES
         self._heartbeats = 0
         self._next_comment_at: float | None = None  # while a rerun repeats what the client has
         self._chosen = ""
@@ -287,7 +313,7 @@ class _ForwardedReply:
 
 def _summarize(call: HttpCall, route: Route, body: bytes, path: str) -> RequestSummary:
     if route.model_in is ModelIn.JSON:
-        summary = summarize_json(route, body)
+        summary = summarize_json(route, body, has_default_limit=call.has_generate_defaults)
     elif route.model_in is ModelIn.FORM:
         summary = summarize_form(body, call.header(b"content-type"))
     else:

@@ -1,12 +1,12 @@
 """Translate the client library's errors into gRPC statuses for the gateway's callers."""
 
-from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final
 
 import grpc
 
-from roost.client import CallTimedOut, ClusterUnreachable, Event, GenerationInterrupted, NoWorkerTookIt
+from roost.client import CallTimedOut, ClusterUnreachable, GenerationInterrupted, NoWorkerTookIt
 from roost.cluster.errors import RoostError
 from roost.service.errors import RemoteError, retry_after_s
 
@@ -30,11 +30,3 @@ def translate_errors() -> Iterator[None]:
         raise RemoteError(
             grpc.StatusCode.RESOURCE_EXHAUSTED if is_busy else _STATUS[kind], str(error), kind.reason, retry_after_s(error)
         ) from error
-
-
-async def with_translated_errors(events: AsyncGenerator[Event]) -> AsyncGenerator[Event]:
-    """Yield `events`, translating their errors with `translate_errors`."""
-    with translate_errors():
-        async with aclosing(events):
-            async for event in events:
-                yield event

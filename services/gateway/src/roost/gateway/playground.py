@@ -6,20 +6,22 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import Final
 
-from roost.client import Accepted, Completed, Event, Progress, Resumed, RoostClient, Scheduled, Token
-from roost.client.requests import GenerateOptions
-from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.models.listing import listed
 from roost.console.playground import PlaygroundPrompt
 from roost.console.view_model import Json
-from roost.gateway.builtin.request import INHERITED_SAMPLING
+from roost.flow.stream_events import Accepted, Completed, Progress, Resumed
+from roost.gateway.backend import Backend
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR
+from roost.gateway.http.call import FullResponse, HttpCall
+from roost.gateway.http.errors import ApiError, rpc_error_of
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.open_requests import OpenRequests
-from roost.gateway.requests.request import GatewayRequest
+from roost.gateway.router.messages import Event, Scheduled
+from roost.gateway.translation.from_chat import ChatOutput, TextPiece, error_of
+from roost.relay.routes import CHAT, COMPLETIONS
+from roost.relay.sse import split_events
 
 PROTOCOL: Final = "playground"  # the label in metrics and logs
-DEFAULT_TEMPERATURE: Final = 1.0  # OpenAI's, for an engine that has none of its own
 
 
 class GatewayPlayground:
@@ -29,9 +31,9 @@ class GatewayPlayground:
     """
 
     def __init__(
-        self, client: RoostClient, generations: Generations, requests: OpenRequests, *, max_body_bytes: int, clock: Callable[[], float]
+        self, backend: Backend, generations: Generations, requests: OpenRequests, *, max_body_bytes: int, clock: Callable[[], float]
     ) -> None:
-        self._client = client
+        self._backend = backend
         self._generations = generations
         self._requests = requests
         self._clock = clock
@@ -45,31 +47,61 @@ class GatewayPlayground:
 
     async def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json]]:
         """Run a prompt and yield its events. Each has a `kind`, and `at_s`, the seconds since the prompt arrived. Raises RoostError."""
-        content = Chat((*prompt.history, ChatMessage("user", prompt.text))) if prompt.is_chat else prompt.text
-        request = GatewayRequest(PROTOCOL, prompt.model, content, f"playground-{secrets.token_hex(6)}", _options(prompt))
-        began_at = self._clock()
-        with self._generations.admission.request_memory.holding(
-            REQUEST_MEMORY_FACTOR * len((content if isinstance(content, str) else content.text).encode())
-        ):
-            async with self._requests.track(), aclosing(self._generations.generate(request)) as events:
-                async for event in events:
-                    yield {**_describe(event, request.request_id), "at_s": round(self._clock() - began_at, 4)}
+        body, began_at = _body_of(prompt), self._clock()
+        try:
+            with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * len(body)):
+                async with self._requests.track(), aclosing(self._events(body, is_chat=prompt.is_chat)) as events:
+                    async for event in events:
+                        yield {**event, "at_s": round(self._clock() - began_at, 4)}
+        except ApiError as error:
+            raise rpc_error_of(error, prompt.model) from None
+
+    async def _events(self, body: bytes, *, is_chat: bool) -> AsyncGenerator[dict[str, Json]]:
+        route, request_id = CHAT if is_chat else COMPLETIONS, f"playground-{secrets.token_hex(6)}"
+        observed: list[Event] = []
+        call = HttpCall("POST", route.path, [], body, request_id, PROTOCOL, on_event=observed.append, reports_acceptance=True)
+        output, completed = ChatOutput(request_id), None
+        async with aclosing(self._backend.send(call, route)) as reply:
+            async for item in reply:
+                while observed:
+                    event = observed.pop(0)
+                    if isinstance(event, Completed):  # a response that is not streamed comes after it
+                        completed = event
+                    else:
+                        yield _describe(event, request_id)
+                for piece in _pieces(output, item):
+                    if piece.text or piece.thinking:
+                        yield {"kind": "token", "text": piece.text, "reasoning": piece.thinking}
+        if completed is not None:
+            yield _describe(completed, request_id)
 
 
-def _options(prompt: PlaygroundPrompt) -> GenerateOptions:
-    """Sample as an API request does: the model's own values apply where the user has set none."""
-    if prompt.temperature is None:
-        return GenerateOptions(max_tokens=prompt.max_tokens, temperature=DEFAULT_TEMPERATURE, inherited_sampling=INHERITED_SAMPLING)
-    inherited = [name for name in INHERITED_SAMPLING if name != "temperature"]
-    return GenerateOptions(max_tokens=prompt.max_tokens, temperature=prompt.temperature, inherited_sampling=inherited)
+def _body_of(prompt: PlaygroundPrompt) -> bytes:
+    """Build the OpenAI request. The model's own sampling applies where the user has set none."""
+    fields: dict[str, object] = {"model": prompt.model, "max_tokens": prompt.max_tokens, "stream": True}
+    if prompt.is_chat:
+        fields["messages"] = [*(message.as_object() for message in prompt.history), {"role": "user", "content": prompt.text}]
+    else:
+        fields["prompt"] = prompt.text
+    if prompt.temperature is not None:
+        fields["temperature"] = prompt.temperature
+    return json.dumps(fields, ensure_ascii=False).encode()
+
+
+def _pieces(output: ChatOutput, item: object) -> list[TextPiece]:
+    """Return the output in an item of a reply. Raises ApiError for a server's error."""
+    if isinstance(item, bytes):
+        return [output.read(data) for _, data in split_events(item) if data is not None]
+    if not isinstance(item, FullResponse):
+        return []
+    if item.status >= 400:
+        raise error_of(item)
+    return [output.read_whole(item)]
 
 
 def _describe(event: Event, request_id: str) -> dict[str, Json]:
     """Convert an event of a generation to the JSON fields that the playground page shows."""
     match event:
-        case Token():
-            delta = json.loads(event.delta) if event.delta else {}
-            return {"kind": "token", "text": event.text, "reasoning": str(delta.get("reasoning_content") or delta.get("reasoning") or "")}
         case Scheduled(decision):
             return {
                 "kind": "scheduled",

@@ -251,7 +251,7 @@ def _build_server(
         lambda server: worker_pb2_grpc.add_WorkerServicer_to_server(servicer, server),
         large_methods=("Generate", "Forward"),
         max_message_bytes=MAX_FORWARD_BYTES,
-        heartbeat=worker_pb2.GenerateResponse(progress=worker_pb2.Progress()),
+        heartbeat=worker_pb2.ForwardResponse(progress=worker_pb2.Progress()),
     )
     return rpc_server(
         host=settings.host,

@@ -3,18 +3,18 @@
 import math
 
 import pytest
+from one_call import text_request
 from steered_engine import catalogue_of
 
 from roost.cluster.errors import DeadlineImpossible, InvalidField
 from roost.worker.core.effects import Grant, Reject
 from roost.worker.core.worker_core import Capacity, WorkerCore
-from roost.worker.requests.generation import GenerationRequest
 
 NOW = 100.0
 
 
 def arrive(core, time_left_s, *, now=NOW, max_tokens=100, waited_s=0.0, priority=0):
-    request = GenerationRequest(model="a", prompt="x", priority=priority)
+    request = text_request(model="a", prompt="x", priority=priority)
     return core.arrive(request, now, waited_s=waited_s, time_left_s=time_left_s, max_tokens=max_tokens)
 
 
@@ -91,5 +91,5 @@ def test_a_doubtful_request_runs_if_no_other_wants_the_slot():
 @pytest.mark.parametrize("seconds", [-1.0, math.nan, math.inf])
 def test_an_invalid_time_left_is_rejected(seconds):
     with pytest.raises(InvalidField) as rejected:
-        GenerationRequest(model="a", prompt="x", time_left_s=seconds)
+        text_request(model="a", prompt="x", time_left_s=seconds)
     assert rejected.value.field == "time_left_s"

@@ -16,10 +16,9 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.chat import Chat, ChatMessage, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
-from roost.worker.engines.interface import Finished, PrefillDone, Resume, Sampling
+from roost.worker.engines.interface import Finished, Resume, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.llama_server.model import LlamaServerModel
-from roost.worker.engines.openai.dialects import BATCHED, completion_body, remaining_sampling
 
 pytestmark = needs_xllamacpp
 LONG = Sampling(max_tokens=200)
@@ -37,13 +36,13 @@ async def model(engine: LlamaServerEngine, tiny_model: Path) -> LlamaServerModel
     return await engine.load(llama_server_spec(tiny_model))
 
 
-async def test_greedy_decoding_resumes_from_token_ids_and_is_marked_approximate(model: LlamaServerModel) -> None:
+async def test_greedy_decoding_resumes_from_its_text_and_is_marked_approximate(model: LlamaServerModel) -> None:
     tokens = tokens_in(await events_of(model, "the cat", Sampling(max_tokens=16)))
     for cut in (1, 7, 15):
-        output = Resume(cut, tuple(token.id for token in tokens[:cut]), "".join(token.text for token in tokens[:cut]), model.fingerprint)
+        output = Resume(cut, (), "".join(token.text for token in tokens[:cut]), model.fingerprint)
         first, *rest = await events_of(model, "the cat", Sampling(max_tokens=16), output)
-        assert first == PrefillDone(0, BATCHED)
-        assert tokens_in(rest) == tokens[cut:]
+        assert first.approximate_because
+        assert rest[-1].completion_tokens == 16
 
 
 @pytest.mark.parametrize(
@@ -105,19 +104,6 @@ async def test_tokens_carry_logprobs(model: LlamaServerModel, prompt: Prompt) ->
     assert output
     assert all(one["logprob"] == one["top_logprobs"][0]["logprob"] for one in output)  # greedy takes the likeliest
     assert {len(one["top_logprobs"]) for one in output} == {2}
-
-
-def test_a_resumed_generation_uses_different_random_numbers_than_its_start() -> None:
-    sampling = Sampling(max_tokens=10, temperature=1.0, seed=7)
-    rest = remaining_sampling(sampling, Resume(4, (1, 2, 3, 4)))
-    assert rest.max_tokens == 6
-    assert rest.seed != sampling.seed
-    assert rest == remaining_sampling(sampling, Resume(4, (1, 2, 3, 4)))
-
-
-def test_the_servers_default_token_truncation_is_disabled() -> None:
-    body = completion_body("x", Sampling(max_tokens=1, temperature=1.0))
-    assert (body["top_k"], body["top_p"], body["min_p"], body["repeat_penalty"]) == (0, 1.0, 0.0, 1.0)
 
 
 async def test_a_model_without_a_chat_template_rejects_chat_requests(engine: LlamaServerEngine, tmp_path: Path) -> None:

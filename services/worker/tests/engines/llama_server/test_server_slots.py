@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from engine_subjects import events_of, llama_server_engine, llama_server_spec, needs_xllamacpp, text_in
+from one_call import generate_on
 
 from roost.cluster.chat import Chat, ChatMessage
 from roost.worker.engines.interface import Exported, PrefillDone, Resume, Sampling
@@ -16,7 +17,7 @@ async def test_a_conversation_resumes_from_another_servers_kv_cache(tiny_model: 
     try:
         first, second = [await engine.load(llama_server_spec(tiny_model, context_tokens=512)) for _ in range(2)]
         events = []
-        async for event in first.generate(chat, sampling):
+        async for event in generate_on(first, chat, sampling):
             events.append(event)
             if isinstance(event, PrefillDone):
                 assert event.request_export is not None

@@ -5,13 +5,13 @@ import sys
 
 import pytest
 from installed_servers import SEARCH_PATH, missing
+from one_call import run_on, text_request
 from server_worker import worker_with
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.errors import EngineFailed
 from roost.worker.engines.process import model_process, stall_detection
 from roost.worker.engines.process.stall_detection import idle_limit_s
-from roost.worker.requests.generation import GenerationRequest
 
 SLEEPER = """
 #include <dlfcn.h>
@@ -37,7 +37,7 @@ def sleeping(folder, monkeypatch, seconds):
 
 
 async def generate(running):
-    return [event async for event in running.runtime.generate(GenerationRequest(model="m", prompt="hello", max_tokens=2))]
+    return [event async for event in run_on(running.runtime, text_request(model="m", prompt="hello", max_tokens=2))]
 
 
 def test_the_limit_is_generous_until_a_batch_is_measured_and_then_follows_it():

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from both_rpcs import forward, generate, text_of
+from both_rpcs import forward, text_of
 from stub_model_server import CHUNK, FINISH, WHOLE, spec_of
 
 from roost.cluster.errors import EngineFailed
@@ -88,11 +88,9 @@ async def test_a_malformed_response_is_an_error(complete, headers, sent, words):
         await complete(headers, sent)
 
 
-async def test_an_object_that_is_neither_a_completion_nor_an_error_fails_only_where_it_must_be_parsed(stub, engine):
+async def test_an_object_that_is_neither_a_completion_nor_an_error_is_relayed(stub, engine):
     model = await engine.load(spec_of(stub))
     stub.responses["/v1/completions"], stub.headers = (200, "{}"), JSON
-    with pytest.raises(EngineFailed):
-        await text_of(generate(model))
     request = UpstreamBody(HttpRequest("/v1/completions", b"{}"), "tiny", spec_of(stub))
     assert [(event.status, event.body) async for event in model.forward(request, "", None) if type(event) is HttpChunk] == [(200, b"{}")]
 

@@ -13,10 +13,9 @@ from hang_timeout import HANG_TIMEOUT_S
 from stub_model_server import CHUNK, FINISH, LISTING, StubServer, spec_of, stub_server
 
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NoCapacity
-from roost.worker.engines.interface import GeneratedToken, Resume, Sampling, Stalled
+from roost.worker.engines.interface import Stalled
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.upstream import ttft_limit
 from roost.worker.engines.upstream.connections import open_client
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
@@ -246,19 +245,6 @@ async def test_a_stall_is_reported_and_a_retry_gets_the_in_flight_response(rpc, 
             assert "not respond" in cast("Stalled", await anext(events)).why
         stub.held.set()
         assert await text_of(rpc(model, "mine")) == " a"
-    assert len(stub.requests) == 1
-
-
-async def test_a_retry_after_a_stall_midway_gets_the_rest_of_the_same_response(stub: StubServer, monkeypatch) -> None:
-    monkeypatch.setattr(ttft_limit, "SILENCE_S", 0.01)
-    stub.responses["/v1/completions"], stub.rest = (200, CHUNK), asyncio.Queue()
-    async with short_timeout_model(stub) as model:
-        async with aclosing(generate(model, "mine")) as events:
-            while not isinstance(await anext(events), GeneratedToken):
-                pass
-            assert isinstance(await anext(events), Stalled)
-        stub.rest.put_nowait(CHUNK.replace(" a", " b") + FINISH)
-        assert await text_of(model.generate("x", Sampling(max_tokens=5, request_id="mine"), Resume(1, text=" a"))) == " b"
     assert len(stub.requests) == 1
 
 

@@ -5,6 +5,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from one_call import generate_on, text_request
 
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField, NoCapacity
@@ -14,7 +15,6 @@ from roost.service.errors import retry_after_s
 from roost.worker.engines.interface import GeneratedToken, Resume, Sampling
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.requests.generation import GenerationRequest
 
 PIECES = ["one", " two", " three", " four"]
 QUESTION = (ChatMessage("user", "Count."),)
@@ -67,7 +67,7 @@ async def generate(server, prompt, resume, sampling=SAMPLING):
     engine = OpenAIEngine(environment={})
     try:
         model = await engine.load(ModelSpec("m", "openai", f"http://127.0.0.1:{server.server_port}/v1#m"))
-        events = [event async for event in model.generate(prompt, sampling, resume)]
+        events = [event async for event in generate_on(model, prompt, sampling, resume)]
     finally:
         await engine.close()
     return "".join(event.text for event in events if isinstance(event, GeneratedToken)), events[-1]
@@ -108,7 +108,7 @@ async def test_a_resumed_stream_has_the_text_and_usage_of_an_undisturbed_one(ser
 async def test_a_seed_or_a_penalty_that_a_continuation_would_lose_has_the_request_rerun(server, fields, is_rerun):
     server.owner = "vllm"
     spec = ModelSpec("m", "openai", f"http://127.0.0.1:{server.server_port}/v1#m")
-    sampling = GenerationRequest("m", "Count.", max_tokens=8, **fields).sampling_for(spec)
+    sampling = text_request("m", "Count.", max_tokens=8, **fields).sampling_for(spec)
     assert (await generate(server, Chat(QUESTION), SENT, sampling))[0] == " three four"
 
     body = json.dumps({"messages": [{"role": "user", "content": "Count."}], "stream": True, **fields}).encode()

@@ -1,17 +1,15 @@
 """Clients of one server stay apart: tenants share no prefix cache, and a bad request changes nothing for the others."""
 
 import json
-from dataclasses import replace
 
 import pytest
 from both_rpcs import text_of
+from one_call import generate_on
 from stub_model_server import CHUNK, FINISH, WHOLE, spec_of
 
 from roost.cluster.chat import Chat, ChatMessage
-from roost.cluster.embedding import Embedding
 from roost.cluster.errors import InvalidField
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.worker.engines import boundary
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.slots import RequestOrigin
@@ -47,8 +45,6 @@ async def test_each_tenant_has_one_cache_on_every_route(stub, engine, owner):
     model, caches = await load(stub, engine, owner), []
     for tenant in ("", "a", "b"):
         requests = [forward(stub, model, path, tenant) for path in PATHS]
-        sampling = replace(Sampling(max_tokens=5), origin=RequestOrigin(tenant))
-        requests += [boundary.start(model, each, sampling) for each in ("x", Chat((ChatMessage("user", "x"),)), Embedding(("x",)))]
         [cache] = {cache_of(await sent(stub, request)) for request in requests}
         caches.append(cache)
     assert len(set(caches)) == 3
@@ -63,7 +59,7 @@ async def test_a_clients_salt_divides_its_tenants_cache_and_reaches_no_other(stu
 
     theirs = await cache("a")
     chat = Chat((ChatMessage("user", "x"),), json.dumps({field: theirs}))
-    assert cache_of(await sent(stub, model.generate(chat, Sampling(max_tokens=5)))) != theirs
+    assert cache_of(await sent(stub, generate_on(model, chat, Sampling(max_tokens=5)))) != theirs
     caches = [await cache(tenant, **{field: salt}) for tenant in ("", "a", "b") for salt in (theirs, [theirs], "mine")]
     assert len({theirs, *caches}) == 10
     assert await cache("b", **{field: "mine"}) == caches[-1]

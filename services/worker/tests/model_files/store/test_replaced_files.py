@@ -7,6 +7,7 @@ from contextlib import aclosing
 
 import pytest
 from engine_subjects import needs_xllamacpp
+from one_call import Token, run_on, text_request
 from server_worker import complete, eventually, stand_in, worker_with
 from tiny_adapters import write_adapters
 from tiny_encoders import write_tiny_projector
@@ -15,7 +16,6 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.replica import Replica
 from roost.worker.core.cache.residency import Stage
-from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 
@@ -44,8 +44,8 @@ def serving(folder, *entries):
 
 
 async def text(running, model):
-    events = running.runtime.generate(GenerationRequest(model=model, prompt="hello world", max_tokens=10))
-    return "".join([event.text async for event in events if isinstance(event, NumberedToken)])
+    events = run_on(running.runtime, text_request(model=model, prompt="hello world", max_tokens=10))
+    return "".join([event.text async for event in events if isinstance(event, Token)])
 
 
 @EITHER_WAY
@@ -107,9 +107,9 @@ async def test_a_larger_file_gets_more_memory_and_a_deleted_one_keeps_serving(tm
 async def test_a_running_request_ends_when_its_mapped_file_is_overwritten(tmp_path):
     path = write_tiny_gguf(tmp_path / "m.gguf")
     async with serving(tmp_path, entry("m", path)) as running:
-        request = GenerationRequest(model="m", prompt="hello", max_tokens=400)
-        async with aclosing(running.runtime.generate(request)) as events:
-            while not isinstance(await anext(events), NumberedToken):
+        request = text_request(model="m", prompt="hello", max_tokens=400)
+        async with aclosing(run_on(running.runtime, request)) as events:
+            while not isinstance(await anext(events), Token):
                 pass
             residency = running.runtime.core.cache.get(Replica("m"))
             with path.open("r+b") as file:

@@ -5,9 +5,9 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final
 
-from roost.client.client import RoostClient
-from roost.client.results import Exactness, Resumed, Token
 from roost.cluster.errors import RoostError
+from roost.flow.stream_events import Exactness, Resumed
+from roost.gateway.text_client import TextClient, Token
 from roost.lab.chaos.core.report import Trial
 from roost.lab.chaos.core.scenario import CALL_S, NONDETERMINISTIC_ENGINE, ChaosScenario
 from roost.lab.chaos.core.stream_check import CheckedStream, GoodputTracker, StallTracker
@@ -22,7 +22,7 @@ RETRY_DELAY_S: Final = 0.2  # pause after a failed request
 class ChaosClients:
     """The clients that send load during one fault injection trial. They compare each token with the expected output, and time stalls."""
 
-    client: RoostClient | CompletionsClient
+    client: TextClient | CompletionsClient
     model: str
     scenario: ChaosScenario
     stalls: StallTracker = field(default_factory=StallTracker)

@@ -5,8 +5,8 @@ from collections.abc import AsyncGenerator
 
 import httpx
 
-from roost.client.results import Token
 from roost.cluster.errors import RoostError
+from roost.gateway.text_client import Token
 
 
 class HttpRequestFailed(RoostError):
@@ -32,7 +32,7 @@ class CompletionsClient:
                         return
                     event = json.loads(line.removeprefix("data: ")) if line.startswith("data: ") else {}
                     if text := "".join(choice["text"] for choice in event.get("choices", ())):
-                        yield Token(index, -1, text)
+                        yield Token(index, text)
                         index += 1
                     elif "choices" not in event:
                         lines.append(line)

@@ -1,6 +1,7 @@
 """Network faults: dropped packets, garbage bytes and misbehaving clients."""
 
 import asyncio
+import json
 import random
 import socket
 from collections.abc import AsyncIterator
@@ -11,6 +12,7 @@ import grpc
 
 from roost.cli.local.process_specs import ProcessSpec
 from roost.lab.chaos.core.scenario import FaultKind
+from roost.relay.routes import COMPLETIONS
 from roost.v1 import worker_pb2
 from roost.v1.worker_pb2_grpc import WorkerStub
 
@@ -122,9 +124,13 @@ async def _misbehaving_client(port: int, model: str, ends: float, *, reads_every
     If `reads_every_s` is 0.0, disconnect after each call's first message instead.
     """
     clock = asyncio.get_running_loop().time
+    body = json.dumps({"prompt": "odd", "max_tokens": LONG_OUTPUT_TOKENS, "stream": True}).encode()
+    envelope = worker_pb2.RequestEnvelope(model=model, reports_acceptance=True)
+    headers = ("content-type", "application/json")
+    request = worker_pb2.ForwardRequest(envelope=envelope, method="POST", path=COMPLETIONS.path, headers=headers, body=body, stream=True)
     while clock() < ends:
         async with grpc.aio.insecure_channel(f"{HOST}:{port}") as channel:
-            call = WorkerStub(channel).Generate(worker_pb2.GenerateRequest(model=model, prompt="odd", max_tokens=LONG_OUTPUT_TOKENS))
+            call = WorkerStub(channel).Forward(request)
             with suppress(grpc.aio.AioRpcError):
                 await call.read()
                 while reads_every_s and clock() < ends:

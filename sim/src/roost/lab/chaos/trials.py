@@ -14,8 +14,8 @@ import httpx
 
 from roost.cli.local.cluster import StartFailed, start, wait_listening
 from roost.cli.local.processes import local_processes
-from roost.client.client import RoostClient
 from roost.cluster.errors import RoostError
+from roost.gateway.text_client import TextClient
 from roost.lab.chaos.clients import ChaosClients
 from roost.lab.chaos.cluster import HOST, MODEL, MissingPrerequisite, prepare_cluster
 from roost.lab.chaos.core.report import ScenarioResult, Trial
@@ -73,7 +73,7 @@ async def cluster_for(scenario: ChaosScenario) -> AsyncIterator[ChaosCluster]:
         async with (
             prepare_cluster(scenario, folder) as setup,
             local_processes(setup.folder) as processes,
-            RoostClient(setup.options.targets) as client,
+            TextClient(setup.options.targets) as client,
             httpx.AsyncClient(base_url=f"http://{HOST}:{setup.options.gateway_port}", trust_env=False) as http,
         ):
             await start(processes, setup.specs, HOST)
@@ -91,7 +91,7 @@ class ChaosCluster:
 
     scenario: ChaosScenario
     target: FaultTarget
-    caller: RoostClient | CompletionsClient
+    caller: TextClient | CompletionsClient
     expected: Sequence[tuple[str, ...]]
 
     async def trial(self, rng: random.Random, duration_s: float) -> Trial:

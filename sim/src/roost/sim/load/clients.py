@@ -20,12 +20,13 @@ from roost.flow.flow import Flow
 from roost.flow.known_workers import KnownWorkers
 from roost.flow.last_workers import LastWorkers
 from roost.flow.schedulers import SchedulerPool
-from roost.flow.stream_events import Completed, FinishReason, Timings, Token, Usage
+from roost.flow.stream_events import Completed, FinishReason, Timings, Usage
 from roost.flow.worker_failures import FailureKind, failure_kind_of
 from roost.placement.decision import Action, Decision
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import LastWorker, PlacementRequest
 from roost.placement.rng import Rng
+from roost.relay.messages import HttpChunk
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.planes.base import SchedulerClient, SimPlane
@@ -63,7 +64,7 @@ NO_DELAYS = Delays()
 DEFAULT_TIMEOUT_S = 300.0
 _COMPLETED = Completed(FinishReason.LENGTH, Usage(), Timings(), None)
 _RESULTS = {found: found.value for found in CacheResult}  # `Enum.value` is slow
-_FIRST_TOKEN = Token(0, -1, "")
+_FIRST_TOKEN = HttpChunk(b"", tokens=1, is_stream=True)
 _DIED = WorkerLost("the worker died")
 _HANDED_OVER = WorkerRejected(HandedOver("its worker"), failure_kind_of(HandedOver("its worker")))
 _UNREACHABLE = Unreachable(Failure("plane", "no scheduler is reachable"))

@@ -79,7 +79,6 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
     "roost.v1.Weights": {"ExchangeWeights": _REPORTING},
     "roost.v1.GatewayHub": {"Link": _OPERATING | {Role.GATEWAY}},  # carries every tenant's stored responses
     "roost.v1.Worker": {
-        "Generate": _REQUESTING,
         "Forward": _REQUESTING,
         "ExpireModel": _REQUESTING,  # withdraws only the caller's own use of the model
         "KeepModel": _REQUESTING,
@@ -113,7 +112,6 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         **dict.fromkeys(("Chat", "StreamChat", "Complete", "StreamComplete", "Embed", "Rerank", "CountTokens"), _REQUESTING),
         "ListModels": _ALL,
     },
-    "roost.v1.Inference": {"Generate": _REQUESTING, "Chat": _REQUESTING, "Embed": _REQUESTING, "ListModels": _ALL},
     "inference.GRPCInferenceService": {
         **dict.fromkeys(
             ("ServerLive", "ServerReady", "ModelReady", "ServerMetadata", "ModelMetadata", "ModelConfig", "RepositoryIndex"), _ALL

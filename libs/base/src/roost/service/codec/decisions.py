@@ -61,7 +61,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
     return replace(request, tenant=tenant, requested_priority=check_priority(wire.asked_priority, "asked_priority"))
 
 
-def stated_owner(wire: scheduler_pb2.ScheduleRequest | worker_pb2.GenerateRequest) -> str | None:
+def stated_owner(wire: scheduler_pb2.ScheduleRequest | worker_pb2.RequestEnvelope) -> str | None:
     """Return the owner that a request names, or None. It is not verified yet. Raises InvalidField."""
     if not wire.HasField("owner"):
         return wire.tenant or None

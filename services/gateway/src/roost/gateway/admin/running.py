@@ -3,9 +3,8 @@
 import time
 from typing import Final
 
-from roost.client import Phase
-from roost.client.forwarding import Forward
 from roost.cluster.errors import RequestCancelled
+from roost.flow.stream_events import Phase
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import WAITING, ServedRequest
 from roost.service.records.queries import MAX_RUNNING_LISTED, holder_of
@@ -56,10 +55,10 @@ class RunningRequests:
 
 def _described(call: list[ServedRequest]) -> wire.RunningRequest:
     first, tokens = call[0], sum(each.tokens for each in call)
-    prompt, phase = first.request.prompt, first.phase
+    phase = first.phase
     if tokens and phase != WAITING:
         phase = Phase.DECODE.value
-    elif phase in _AT_WORK and (first.is_background or (isinstance(prompt, Forward) and not prompt.http.is_stream)):
+    elif phase in _AT_WORK and (first.is_background or first.is_whole):
         phase = "running"  # its output arrives whole, or may be held
     return wire.RunningRequest(
         request_id=first.request.request_id,

@@ -41,10 +41,6 @@ class StreamFailover:
         self._splice: Splice | None = None
         self.can_continue = can_continue
 
-    def has_sent(self) -> bool:
-        """Return whether the client has any of the stream."""
-        return bool(self._log)
-
     def sent_text(self) -> tuple[str, int]:
         """Return the text that the client already has and its token count, or ("", 0) if a new worker cannot continue from it.
 

@@ -14,7 +14,7 @@ from roost.relay.json_fields import Fields, is_set, repaired, split_object, valu
 from roost.relay.media import with_short_media
 from roost.relay.multipart import find_field
 from roost.relay.routes import CHAT, COMPLETIONS, Route
-from roost.relay.stream_rules import REWRITTEN_FIELDS, request_continues
+from roost.relay.stream_rules import REWRITTEN_FIELDS, has_long_stop, request_continues
 
 MAX_INT32: Final = 2**31 - 1
 # Clients move these markers to the newest messages on every turn. They do not reach the prompt.
@@ -22,7 +22,6 @@ _CACHE_CONTROL: Final = re.compile(rb'"cache_control"\s*:\s*\{[^{}]{0,256}\}(\s*
 _MAX_CUTS: Final = 256  # per prompt, to bound the time that a request can take
 _MAX_SESSION_CHARACTERS: Final = 256
 _GZIP: Final = b"\x1f\x8b"
-_MAX_STOP_BYTES: Final = 1024  # a longer field is not parsed
 _MAX_MESSAGES_BYTES: Final = 4 * 1024 * 1024  # listing more to find the last one could take many times their size
 
 
@@ -51,11 +50,13 @@ class RequestSummary:
     has_long_stop: bool = field(default=False, kw_only=True)  # a stop string of several characters, for which servers hold text back
     is_deterministic: bool = False
     is_joined: bool = field(default=False, kw_only=True)  # its client has asked for no stream; see `joining`
-    has_choices: bool = field(default=False, kw_only=True)  # `n`, or llama.cpp's `n_cmpl`, is above 1
 
 
-def summarize_json(route: Route, body: bytes) -> RequestSummary:
-    """Extract the fields that scheduling and failover need from a JSON body, and validate only those. Raises InvalidField."""
+def summarize_json(route: Route, body: bytes, *, has_default_limit: bool = False) -> RequestSummary:
+    """Extract the fields that scheduling and failover need from a JSON body, and validate only those. Raises InvalidField.
+
+    `has_default_limit`: the worker limits the output if the body does not.
+    """
     try:
         fields = split_object(body)
     except InvalidField:
@@ -81,12 +82,11 @@ def summarize_json(route: Route, body: bytes) -> RequestSummary:
     summary.prompt_start = _without_cache_markers(with_short_media(prompt))
     if "prompt_cache_key" in fields:
         summary.session = (value_of(fields, "prompt_cache_key", str) or "")[:_MAX_SESSION_CHARACTERS]
-    summary.has_choices = (value_of(fields, "n_cmpl", float) or value_of(fields, "n", float) or 1) > 1
     if summary.is_stream:
         seed = value_of(fields, "seed", int)
         summary.is_deterministic = (seed is not None and seed != -1) or value_of(fields, "temperature", float) == 0
-        summary.can_continue = _can_continue(route, fields)
-        summary.has_long_stop = is_set(fields, "stop") and _has_long_stop(fields["stop"])
+        summary.can_continue = _can_continue(route, fields, has_limit=has_default_limit or is_set(fields, "max_tokens"))
+        summary.has_long_stop = has_long_stop(fields)
     return summary
 
 
@@ -122,22 +122,12 @@ def _matches(pattern: re.Pattern[bytes], opening: bytes, prompt: bytes) -> Itera
         at = found.end() if found else at + len(opening)
 
 
-def _has_long_stop(stop: Raw) -> bool:
-    if len(stop) > _MAX_STOP_BYTES:
-        return True
-    try:
-        stops = msgspec.json.decode(stop, type=str | list[str])
-    except msgspec.DecodeError, UnicodeDecodeError:
-        return True
-    return any(len(one) > 1 for one in ([stops] if isinstance(stops, str) else stops))
-
-
-def _can_continue(route: Route, fields: Fields) -> bool:
+def _can_continue(route: Route, fields: Fields, *, has_limit: bool) -> bool:
     names = {name for name in fields.keys() - REWRITTEN_FIELDS if is_set(fields, name)}
     if not request_continues(names) or value_of(fields, "n", int) not in (None, 1):
         return False
     if route is COMPLETIONS:  # without max_tokens, the server's default would count from the continuation's start
-        return bytes(memoryview(fields.get("prompt", Raw()))[:1]) == b'"' and is_set(fields, "max_tokens")
+        return bytes(memoryview(fields.get("prompt", Raw()))[:1]) == b'"' and has_limit
     if route is not CHAT or len(fields.get("messages", Raw())) > _MAX_MESSAGES_BYTES:
         return False
     try:

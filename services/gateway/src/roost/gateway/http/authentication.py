@@ -12,7 +12,7 @@ from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import roles_for
 from roost.service.auth.tokens import PREFIX
 
-EQUIVALENT_RPC: Final = "/roost.v1.Inference/Chat"  # the roles that may call it may use the whole HTTP API
+EQUIVALENT_RPC: Final = "/roost.api.v1.Inference/Chat"  # the roles that may call it may use the whole HTTP API
 
 
 class HttpAuthenticator:

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from roost.client import Event
+from roost.gateway.router.messages import Event
 from roost.service.process.slices import collect_in_slices
 
 RawHeaders = list[tuple[bytes, bytes]]
@@ -35,6 +35,8 @@ class HttpCall:
     on_event: Callable[[Event], None] | None = None
     has_generate_defaults: bool = False  # see HttpRequest
     server_priority: int = 0  # see HttpRequest
+    reports_acceptance: bool = False  # `on_event` also gets Accepted
+    prompt_index: int | None = None  # see GatewayRequest
     has_fallback: bool = False  # see GatewayRequest
     answering_model: str = ""  # set before the reply starts, unless a group has a choice
 

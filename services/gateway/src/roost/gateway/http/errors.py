@@ -19,7 +19,6 @@ from roost.cluster.errors import (
     ModelLoadFailed,
     ModelTooLarge,
     NotIdentified,
-    PromptTooLong,
     QuotaExceeded,
     RequestCancelled,
     RoostError,
@@ -63,7 +62,7 @@ _CODES: Final[Mapping[type[RoostError], str]] = {
     NotIdentified: "invalid_api_key",
     UnknownModel: "model_not_found",
     InvalidField: "invalid_value",
-    PromptTooLong: CONTEXT_EXCEEDED,
+    ContextExceeded: CONTEXT_EXCEEDED,
     QuotaExceeded: _NO_QUOTA,
 }
 _TOO_LONG: Final = "context"  # occurs in the message of every built-in engine for a prompt that does not fit

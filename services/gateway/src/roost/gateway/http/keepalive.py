@@ -3,8 +3,9 @@
 from typing import Final
 from urllib.parse import quote
 
-from roost.client import Decision, Phase, Progress
+from roost.client import Decision
 from roost.cluster.sizes import format_size
+from roost.flow.stream_events import Phase, Progress
 from roost.gateway.http.call import RawHeaders
 
 # A comment starts the stream with status 200, so the first heartbeats (1 per second) are skipped: a rejection keeps its own status.

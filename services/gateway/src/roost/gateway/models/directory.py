@@ -2,26 +2,28 @@
 
 import asyncio
 import math
+import re
 from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
 from roost.client import ModelSnapshot, RoostClient
-from roost.client.forwarding import Forward
-from roost.cluster.chat import Chat
-from roost.cluster.embedding import Input
+from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.models.aliases import canonical_name, names_by_alias, spelled
 from roost.cluster.models.groups import GROUP, MAX_MEMBERS, ModelGroup, members_of
-from roost.gateway.forwarding.needs import has_pictures, has_tools
+from roost.gateway.router.messages import Forward
+from roost.relay.json_fields import split_object
 from roost.service.process.slices import collect_in_slices
 
 REFRESH_S: Final = 5.0
 FIRST_LIST_S: Final = 1.0  # how long a request waits for a new list
 UNKNOWN_NAME_S: Final = 1.0  # a list of this age may say that a name has no other spelling
 MAX_FORMER_ALIASES: Final = 50_000
-RETRY_FORWARDING_S: Final = 30.0  # after a worker could not forward, as during an upgrade
+# A content part of OpenAI's chats, Anthropic's messages or the Responses API. Within a string, the quotes would be escaped.
+_PICTURE: Final = re.compile(rb'"type"\s*:\s*"(?:image_url|image|input_image)"')
+_FILLED_LIST: Final = re.compile(rb"\[\s*\{")
 
 
 class DirectoryEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -46,11 +48,7 @@ def _listed(snapshot: ModelSnapshot) -> DirectoryEntry:
 
 
 class ModelDirectory:
-    """Caches each model's inference engine, so that the gateway can choose between proxying HTTP and translating to gRPC.
-
-    A stale entry is harmless: if HTTP forwarding fails, the request falls back to gRPC. The last list stays in use
-    while no scheduler responds.
-    """
+    """The cluster's model list, as last fetched. It stays in use while no scheduler responds."""
 
     def __init__(self, client: RoostClient, clock: Callable[[], float]) -> None:
         self._client = client
@@ -64,7 +62,6 @@ class ModelDirectory:
         self._groups: dict[str, ModelGroup] = {}
         self._listed_at = self._current_at = -math.inf  # when a list was last requested, and when the one in use was
         self._refreshing: asyncio.Task[tuple[ModelSnapshot, ...]] | None = None
-        self._not_forwarded_until: dict[str, float] = {}
 
     async def fresh(self) -> tuple[ModelSnapshot, ...]:
         """Fetch the current model list from the scheduler, cache it and return it. Raises ClusterUnreachable."""
@@ -124,13 +121,13 @@ class ModelDirectory:
         models = self.models_of(name)
         return models[0] if len(models) == 1 else ""
 
-    def unfit_models(self, name: str, prompt: Chat | Forward) -> tuple[str, ...]:
+    def unfit_models(self, name: str, forward: Forward) -> tuple[str, ...]:
         """Return a group's models that cannot take a request's tools or pictures. If no model can, none is left out."""
         if name not in self._groups:
             return ()
         models = [self._models[member] for member in self.models_of(name) if member in self._models]
-        needs_tools = any(model.lacks_tools for model in models) and has_tools(prompt)
-        needs_pictures = any(model.lacks_pictures for model in models) and has_pictures(prompt)
+        needs_tools = any(model.lacks_tools for model in models) and _has_tools(forward)
+        needs_pictures = any(model.lacks_pictures for model in models) and _PICTURE.search(forward.prompt_start) is not None
         unfit = tuple(model.name for model in models if (needs_tools and model.lacks_tools) or (needs_pictures and model.lacks_pictures))
         return () if len(unfit) == len(models) else unfit[:MAX_MEMBERS]
 
@@ -174,11 +171,11 @@ class ModelDirectory:
         task.add_done_callback(self._refreshed)
         return task
 
-    async def choose(self, name: str, request_id: str, prompt: Input) -> str:
+    async def choose(self, name: str, request_id: str, forward: Forward) -> str:
         """Return the model that a request for a group would get now, or the name itself if it is no group. Raises as `schedule` does."""
         if name not in self._groups:
             return name
-        unfit = self.unfit_models(name, prompt) if isinstance(prompt, Chat) else ()
+        unfit = self.unfit_models(name, forward)
         return (await self._client.schedule(name, request_id=request_id, dry_run=True, unfit_models=unfit)).model or name
 
     async def engine_of(self, name: str) -> str:
@@ -196,26 +193,6 @@ class ModelDirectory:
             engine = self._engines.get(canonical_name(name, self._engines, self._aliases), "")
         return engine
 
-    async def may_forward(self, name: str, *, has_fallback: bool) -> bool:
-        """Return whether to proxy this model's requests as HTTP, instead of converting them to gRPC.
-
-        HTTP is used if the model's engine has an HTTP server or is unknown. After a proxy failure, requests that gRPC can also serve
-        (`has_fallback`) avoid HTTP for RETRY_FORWARDING_S seconds.
-        """
-        if has_fallback and self._not_forwarded_until and self._clock() < self._not_forwarded_until.get(name, 0.0):
-            return False
-        engine = await self.engine_of(name)
-        return may_have_http_server(engine)
-
-    def record_forward_failure(self, name: str) -> None:
-        """Record that HTTP forwarding failed for this model, so that the gateway prefers gRPC for the next RETRY_FORWARDING_S seconds.
-
-        Forwarding fails if the model has no HTTP server, or if its worker runs an older version of Roost.
-        """
-        now = self._clock()
-        self._not_forwarded_until = {each: until for each, until in self._not_forwarded_until.items() if until > now}
-        self._not_forwarded_until[name] = now + RETRY_FORWARDING_S
-
     def _refreshed(self, task: asyncio.Task[tuple[ModelSnapshot, ...]]) -> None:
         self._refreshing = None
         if not task.cancelled():
@@ -226,3 +203,12 @@ class ModelDirectory:
         if (task := self._refreshing) is not None:
             task.cancel()
             await asyncio.wait({task})
+
+
+def _has_tools(forward: Forward) -> bool:
+    """Return whether the request offers the model at least one tool."""
+    try:
+        fields = split_object(forward.http.body)
+    except InvalidField:  # a form, or tensors
+        return False
+    return any(_FILLED_LIST.match(memoryview(fields[name])) for name in ("tools", "functions") if name in fields)

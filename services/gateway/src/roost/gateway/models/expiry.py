@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from roost.client import RoostClient
 from roost.cluster.errors import NoCapacity, RoostError
 from roost.gateway.models.limits import ModelLimits
+from roost.gateway.router.router import Router
 from roost.service.auth.callers import caller_label
 from roost.service.telemetry.logs import get_logger
 
@@ -19,7 +19,7 @@ HOLD_RESPONSE_S: Final = 1.0  # how long a silent scheduler or worker may delay 
 class ModelExpirer:
     """Expires models for the current caller, within its API key's limits."""
 
-    def __init__(self, client: RoostClient, limits: ModelLimits) -> None:
+    def __init__(self, client: Router, limits: ModelLimits) -> None:
         self._client = client
         self._limits = limits
         self._pending: set[asyncio.Task[RoostError | None]] = set()

@@ -8,10 +8,10 @@ from typing import Final
 
 import msgspec
 
-from roost.client import RoostClient
 from roost.cluster.errors import InvalidField
 from roost.flow.known_workers import KnownWorker
 from roost.gateway.models.directory import DirectoryEntry, ModelDirectory
+from roost.gateway.router.router import Router
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
 from roost.service.telemetry.logs import get_logger
 
@@ -27,7 +27,7 @@ class _Routes(msgspec.Struct):
 class SavedRoutes:
     """Fills a new client and directory from the file in `folder`, and writes their changes back."""
 
-    def __init__(self, folder: Path, client: RoostClient, directory: ModelDirectory) -> None:
+    def __init__(self, folder: Path, client: Router, directory: ModelDirectory) -> None:
         self._file, self._client, self._directory = folder / "routes", client, directory
         self._saved = _Routes()
         with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError, InvalidField):  # a scheduler knows all of it

@@ -3,12 +3,10 @@
 import re
 from typing import Final
 
-from roost.client import Completed
-from roost.client.forwarding import Forward
-from roost.cluster.chat import Chat
-from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import TOKEN_BYTES
+from roost.flow.stream_events import Completed
+from roost.gateway.router.messages import Forward
 from roost.relay.json_fields import split_object
 from roost.relay.media import MEDIA_BYTES, with_short_media
 from roost.relay.routes import ModelIn, Route, Task, find_route
@@ -20,33 +18,25 @@ _NEW_WEIGHT: Final = 0.2
 _OUTPUT_TEXT: Final = re.compile(rb'"(?:content|text|arguments|reasoning|reasoning_content|thinking)"\s*:\s*"((?:[^"\\]++|\\.)*+)')
 
 
-def prompt_tokens(prompt: Input | Forward) -> int:
+def prompt_tokens(prompt: Forward) -> int:
     """Estimate a prompt by its text, with a fixed amount for each picture, recording or set of tensors. 0 if no model runs for it."""
-    if isinstance(prompt, Forward):
-        route = _route_of(prompt)
-        if route.task is Task.TOKENIZE or route.method == "GET":
-            return 0
-        size_bytes = len(prompt.prompt_start) or _input_bytes(route, prompt.http.body)
-    elif isinstance(prompt, Chat):
-        texts = [prompt.options, *(message.content for message in prompt.messages)]
-        size_bytes = sum(len(_encoded(text)) for text in texts) + sum(len(with_short_media(_encoded(one.more))) for one in prompt.messages)
-    else:
-        size_bytes = sum(len(_encoded(text)) for text in (prompt.inputs if isinstance(prompt, Embedding) else (prompt,)))
+    route = _route_of(prompt)
+    if route.task is Task.TOKENIZE or route.method == "GET":
+        return 0
+    size_bytes = len(prompt.prompt_start) or _input_bytes(route, prompt.http.body)
     return max(1, size_bytes // TOKEN_BYTES)
 
 
-def tokens_in_response(prompt: Input | Forward, body: bytes) -> int:
+def tokens_in_response(prompt: Forward, body: bytes) -> int:
     """Estimate the generated text in the body of a response that was not streamed."""
-    if not isinstance(prompt, Forward) or not ((route := _route_of(prompt)).task is Task.GENERATE or route.model_in is ModelIn.FORM):
+    if not ((route := _route_of(prompt)).task is Task.GENERATE or route.model_in is ModelIn.FORM):
         return 0
     return -(-sum(found.end(1) - found.start(1) for found in _OUTPUT_TEXT.finditer(body)) // TOKEN_BYTES)
 
 
-def unseen_tokens(prompt: Input | Forward, ran_s: float, tokens_per_s: float, max_tokens: int, *, is_held: bool = False) -> int:
+def unseen_tokens(prompt: Forward, ran_s: float, tokens_per_s: float, max_tokens: int, *, is_held: bool = False) -> int:
     """Estimate what a server generated in `ran_s` for a response that it never sent. A stream shows all, unless its output `is_held`."""
-    generates = _route_of(prompt).task is Task.GENERATE if isinstance(prompt, Forward) else not isinstance(prompt, Embedding)
-    is_stream = prompt.http.is_stream if isinstance(prompt, Forward) else True
-    if not generates or (is_stream and not is_held):
+    if _route_of(prompt).task is not Task.GENERATE or (prompt.http.is_stream and not is_held):
         return 0
     tokens = max(1, int(ran_s * tokens_per_s))
     return min(tokens, max_tokens or tokens)
@@ -84,7 +74,3 @@ def _input_bytes(route: Route, body: bytes) -> int:
     except InvalidField:
         return MEDIA_BYTES
     return len(with_short_media(body)) - model_bytes
-
-
-def _encoded(text: str) -> bytes:
-    return text.encode("utf-8", "replace")

@@ -4,12 +4,12 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from roost.client import Accepted, Completed, Pause, Phase, Progress, Scheduled
-from roost.client.forwarding import Forward
-from roost.cluster.embedding import Input
 from roost.cluster.worker_state import CacheResult
 from roost.flow.config import MIN_SILENCE_S
+from roost.flow.effects import Pause
+from roost.flow.stream_events import Accepted, Completed, Phase, Progress
 from roost.gateway.records import estimates
+from roost.gateway.router.messages import Forward, Scheduled
 from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk
 
@@ -113,7 +113,7 @@ class Meter:
         ran_s = now - self._since
         return ran_s if self._is_running and ran_s >= MIN_WORK_S and (self._is_confirmed or ran_s < MIN_SILENCE_S) else 0.0
 
-    def _estimate(self, prompt: Input | Forward) -> int:
+    def _estimate(self, prompt: Forward) -> int:
         self._prompt_tokens = self._prompt_tokens or estimates.prompt_tokens(prompt)
         return self._prompt_tokens
 
@@ -123,7 +123,7 @@ class Meter:
 
     def used(  # noqa: PLR0913 - independent facts of the generation
         self,
-        prompt: Input | Forward,
+        prompt: Forward,
         tokens: int,
         first_token_s: float,
         now: float,

@@ -7,12 +7,12 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Final
 from weakref import WeakValueDictionary
 
-from roost.client import Phase, Progress
 from roost.cluster.errors import (
     NoCapacity,
     ServerStopping,
     TenantLimit,
 )
+from roost.flow.stream_events import Phase, Progress
 from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.requests.request import NAME, GatewayLimits, ServedRequest
 from roost.placement.rejections import background_timeout

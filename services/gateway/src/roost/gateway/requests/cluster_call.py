@@ -3,18 +3,14 @@
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 
-from roost.client import (
-    ClusterUnreachable,
-    Pause,
-    RoostClient,
-)
-from roost.client.forwarding import Forward
-from roost.cluster.chat import Chat
+from roost.client import ClusterUnreachable
 from roost.cluster.errors import NoWorkers, Preempted
 from roost.cluster.names import PRIORITIES
+from roost.flow.effects import Pause
 from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.requests.request import WAITING, GatewayEvent, GatewayLimits, ServedRequest
+from roost.gateway.router.router import Router
 from roost.service.auth.callers import caller_label
 from roost.service.auth.ownership import owner_of
 from roost.service.auth.tenants import Tenants
@@ -23,9 +19,7 @@ from roost.service.auth.tenants import Tenants
 class ClusterCalls:
     """Starts the client's call for each request."""
 
-    def __init__(
-        self, client: RoostClient, models: ModelDirectory, tenants: Tenants, limits: GatewayLimits, clock: Callable[[], float]
-    ) -> None:
+    def __init__(self, client: Router, models: ModelDirectory, tenants: Tenants, limits: GatewayLimits, clock: Callable[[], float]) -> None:
         self._client = client
         self._models = models
         self._tenants = tenants
@@ -33,7 +27,7 @@ class ClusterCalls:
         self._clock = clock
 
     def start(self, served: ServedRequest, *, reports_start: bool) -> AsyncGenerator[GatewayEvent]:
-        """Return the events of `RoostClient.generate` or `forward`."""
+        """Return the events of `Router.forward`."""
         request = served.request
         options = request.options.copy()
         options["request_id"], options["on_pause"] = request.request_id, partial(self._on_pause, served)
@@ -47,17 +41,14 @@ class ClusterCalls:
             options["timeout_s"] = max(MIN_TIMEOUT_S, (options["timeout_s"] or 0.0) - (self._clock() - served.began_at))
         options["tenant"], options["reports_start"] = served.tenant, reports_start
         options["owner"] = owner_of(served.caller)
-        if isinstance(request.prompt, Forward | Chat):
-            options["unfit_models"] = self._models.unfit_models(request.model, request.prompt)
+        options["unfit_models"] = self._models.unfit_models(request.model, request.forward)
         if self._tenants.is_enabled:
             limits = self._tenants.limits(served.tenant)
             priority, max_priority, options["tenant_weight"] = options.get("priority", 0), limits.priority, limits.weight
             if max_priority < priority < PRIORITIES:  # an out-of-range priority is left for validation to reject
                 options["priority"], options["asked_priority"] = max_priority, priority
                 served.priority = max_priority
-        if isinstance(request.prompt, Forward):
-            return self._client.forward(request.model, request.prompt, **options)
-        return self._client.generate(request.model, request.prompt, **options)
+        return self._client.forward(request.model, request.forward, **options)
 
     def _on_pause(self, served: ServedRequest, pause: Pause) -> None:
         """Fail the request if it has been rejected for too long. A request that has already produced a token is exempt.
@@ -69,8 +60,7 @@ class ClusterCalls:
         served.retries_at = now + pause.wait_s
         if isinstance(cause, Preempted):
             served.was_preempted = True
-            prompt = served.request.prompt
-            served.meter.preempted(now, is_kept=served.tokens > 0, is_stream=not isinstance(prompt, Forward) or prompt.http.is_stream)
+            served.meter.preempted(now, is_kept=served.tokens > 0, is_stream=not served.is_whole)
         else:
             served.was_preempted &= cause is not None
             served.meter.add(pause, now)

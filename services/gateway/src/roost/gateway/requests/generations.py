@@ -8,20 +8,10 @@
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from dataclasses import replace
-from typing import cast
 
 import grpc
 
-from roost.client import (
-    CallTimedOut,
-    Event,
-    GenerationInterrupted,
-    RoostClient,
-    Token,
-)
-from roost.client.forwarding import Forward
-from roost.cluster.chat import Chat
+from roost.client import CallTimedOut, GenerationInterrupted
 from roost.cluster.errors import ContextExceeded, InvalidField, NoCapacity, NotAllowed, NotIdentified, QuotaExceeded, RoostError
 from roost.gateway.forwarding.failover import StreamComplete
 from roost.gateway.models.limits import ModelLimits
@@ -31,6 +21,7 @@ from roost.gateway.requests.cluster_call import ClusterCalls
 from roost.gateway.requests.key_checks import KeyChecks
 from roost.gateway.requests.reporting import RequestReporter
 from roost.gateway.requests.request import GatewayEvent, GatewayLimits, GatewayRequest, ServedRequest
+from roost.gateway.router.router import Router
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import is_translated
 from roost.service.auth.tenants import tenant_of_caller
@@ -43,7 +34,7 @@ class Generations:
 
     def __init__(
         self,
-        client: RoostClient,
+        client: Router,
         limits: GatewayLimits,
         model_limits: ModelLimits,
         reporter: RequestReporter,
@@ -58,21 +49,17 @@ class Generations:
         self._calls = ClusterCalls(client, model_limits.directory, tenant_limits.tenants, limits, clock)
         self._clock = clock
 
-    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent]:  # noqa: C901, PLR0912, PLR0915 - one generator for every token
-        """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
+    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent]:  # noqa: C901, PLR0912 - one generator for every token
+        """Run a generation and yield the events of `Router.forward`. Close the generator to cancel it.
 
         Raises that method's errors, and the gateway's own NoCapacity, NotAllowed, QuotaExceeded, ServerStopping and TenantLimit.
         """
-        admission, directory = self.admission, self.model_limits.directory
-        if not (directory.has_name(request.model) or type(request.prompt) is Forward):  # `Backend.send` has spelled that one
-            request = replace(request, model=await directory.spelled(request.model))
+        admission = self.admission
         served = self._admit(request)
         result, falls_back = "", False
         try:
             if (checks := self._key_checks(served)) is not None:
                 await checks.admit()
-            if type(request.prompt) is Chat and (request.prompt.options or any(message.more for message in request.prompt.messages)):
-                await self.model_limits.directory.engine_of(request.model)  # lists the models, to know which of a group can take it
             async with admission.tenant_slot(served):
                 if served.is_background:
                     async with aclosing(admission.wait_for_rate(served)) as reports:
@@ -83,9 +70,7 @@ class Generations:
                     events = checks.watch(events, lambda start: served.add(start, self._clock()))
                 async with aclosing(events):
                     async for event in events:
-                        if type(event) is Token:
-                            served.tokens += 1
-                        elif type(event) is HttpChunk and not event.status:
+                        if type(event) is HttpChunk and not event.status:
                             served.tokens += event.tokens
                         else:
                             served.add(event, self._clock())
@@ -110,13 +95,9 @@ class Generations:
             raise
         finally:
             admission.leave(served)
-            if served.lacks_route and isinstance(request.prompt, Forward):
-                falls_back = is_translated(request.prompt.http.path)
+            if served.lacks_route:
+                falls_back = is_translated(request.forward.http.path)
             self.reporter.record_end(served, result or self._result_of_cancel(served), falls_back=falls_back)
-
-    def generate(self, request: GatewayRequest) -> AsyncGenerator[Event]:
-        """Run a text generation and yield its events. This is `run()` with a narrower return type, which excludes raw HTTP chunks."""
-        return cast("AsyncGenerator[Event]", self.run(request))
 
     def _result_of_cancel(self, served: ServedRequest) -> str:
         if served.is_at_deadline(self._clock()):

@@ -3,10 +3,8 @@
 import re
 from typing import Final
 
-from roost.client import Completed, Event
-from roost.client.forwarding import Forward
-from roost.client.requests import GenerateOptions
-from roost.cluster.embedding import Embedding, Input
+from roost.flow.stream_events import Completed
+from roost.gateway.router.messages import Event, RouteOptions
 from roost.relay import routes
 from roost.relay.messages import HttpChunk
 from roost.service.telemetry.tracing import OpenSpan, Spans
@@ -19,7 +17,6 @@ _OPERATIONS: Final = {
     routes.COMPLETIONS.path: "text_completion",
     routes.EMBEDDINGS.path: "embeddings",
 }
-_SAMPLING: Final = ("max_tokens", "temperature", "top_p", "top_k", "seed", "presence_penalty", "frequency_penalty")
 # Quotes inside JSON strings are escaped, so these patterns never match generated text.
 _USAGE: Final = re.compile(rb'[{,]\s*"(prompt|input|completion|output)_tokens"\s*:\s*(\d{1,12})')
 _FINISH: Final = re.compile(rb'[{,]\s*"(?:finish|stop)_reason"\s*:\s*"(\w{1,32})"')
@@ -39,7 +36,7 @@ class InferenceSpan:
 
     def observe(self, event: Event | HttpChunk) -> None:
         """Record on the span any token counts and finish reasons in one event or HTTP chunk of the response."""
-        if isinstance(event, Completed) and event.usage.prompt_tokens:  # 0 for a forwarded response, which carries its own counts
+        if isinstance(event, Completed) and event.usage.prompt_tokens:
             self._attributes["gen_ai.usage.input_tokens"] = event.usage.prompt_tokens
             if self._attributes["gen_ai.operation.name"] != "embeddings":
                 self._attributes["gen_ai.usage.output_tokens"] = event.usage.completion_tokens
@@ -58,19 +55,12 @@ class InferenceSpan:
         self._span.end(error, {**self._attributes, **reasons})
 
 
-def begin_inference_span(spans: Spans, parent: str, model: str, prompt: Input | Forward, options: GenerateOptions) -> InferenceSpan | None:
+def begin_inference_span(spans: Spans, parent: str, model: str, path: str, options: RouteOptions) -> InferenceSpan | None:
     """Start an OpenTelemetry GenAI span, such as `chat MODEL`. Return None unless the request is a traced chat, completion or embedding."""
-    if isinstance(prompt, Forward):
-        operation = _OPERATIONS.get(prompt.http.path, "")
-    elif isinstance(prompt, Embedding):
-        operation = "embeddings"
-    elif isinstance(prompt, str):
-        operation = "text_completion"
-    else:
-        operation = "chat"
+    operation = _OPERATIONS.get(path, "")
     if not operation or (span := spans.begin(f"{operation} {model}", parent, is_client=True)) is None:
         return None
-    sampling = {f"gen_ai.request.{name}": value for name in _SAMPLING if isinstance(value := options.get(name), int | float) and value}
+    limit = {"gen_ai.request.max_tokens": tokens} if (tokens := options.get("max_tokens")) else {}
     return InferenceSpan(
-        span, {"gen_ai.operation.name": operation, "gen_ai.provider.name": PROVIDER, "gen_ai.request.model": model, **sampling}
+        span, {"gen_ai.operation.name": operation, "gen_ai.provider.name": PROVIDER, "gen_ai.request.model": model, **limit}
     )

@@ -3,10 +3,11 @@
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 
-from roost.client import Accepted, Event, Phase, Progress, Scheduled, Token
 from roost.cluster.errors import UnknownModel
+from roost.flow.stream_events import Accepted, Phase, Progress
 from roost.gateway.models.limits import ModelLimits
 from roost.gateway.records.recorder import RequestRecorder
+from roost.gateway.router.messages import Event, Scheduled
 from roost.relay.messages import HttpChunk
 from roost.service.auth.callers import Caller
 
@@ -34,7 +35,7 @@ class KeyChecks:
         async with aclosing(events):
             while (event := await (self._next_while_waiting(events) if is_waiting else anext(events, None))) is not None:
                 was_waiting, is_waiting = is_waiting, False
-                if type(event) is Token or type(event) is HttpChunk:
+                if type(event) is HttpChunk:
                     self._quotas = None
                 elif type(event) is Scheduled:
                     model = event.decision.model or self._asked

@@ -10,7 +10,6 @@ from typing import Final
 from roost.client import (
     CallTimedOut,
 )
-from roost.cluster.embedding import Embedding
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError
 from roost.console.snapshots import LAST_DECISIONS
 from roost.console.traffic import NEITHER, TrafficWindow
@@ -86,7 +85,7 @@ class RequestReporter:
     def _record_ttft(self, served: ServedRequest, seconds: float, *, is_answered: bool = True) -> None:
         if is_answered:
             served.ttft_s = seconds
-        if served.is_background or isinstance(served.request.prompt, Embedding):  # their waits say nothing of what a reader feels
+        if served.is_background:  # its wait says nothing of what a reader feels
             return
         if (call := served.runs_of_call) is not None:
             if call.has_ttft:  # from another choice, or before a rerun
@@ -150,7 +149,7 @@ class RequestReporter:
         """Describe a generation as if it ended now."""
         request = served.request
         used = served.meter.used(
-            request.prompt,
+            request.forward,
             served.tokens,
             served.first_token_s,
             now,

@@ -6,27 +6,18 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from roost.client import (
-    Event,
-    Phase,
-    Progress,
-    Resumed,
-    Scheduled,
-)
-from roost.client.forwarding import Forward
-from roost.client.requests import GenerateOptions
-from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.values import value
-from roost.flow.config import BACKGROUND_WAIT_S, MAX_ADMISSION_S
-from roost.flow.flow import MIN_TIMEOUT_S
+from roost.flow.config import BACKGROUND_WAIT_S
+from roost.flow.stream_events import Phase, Progress, Resumed
 from roost.gateway.http.errors import ApiError, api_error_of_response, rpc_error_of
 from roost.gateway.metrics import Exemplar
 from roost.gateway.records.meter import Meter
 from roost.gateway.records.recorder import EndedRun, RunningMark, runs_of_call
 from roost.gateway.requests.inference_span import InferenceSpan, begin_inference_span
+from roost.gateway.router.messages import Event, Forward, RouteOptions, Scheduled
 from roost.placement.decision import Action
-from roost.relay.messages import HttpChunk
+from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.routes import MISSING_ROUTE_STATUSES
 from roost.service.auth.callers import caller
 from roost.service.errors import MAX_TEXT_BYTES, truncate_utf8
@@ -55,22 +46,13 @@ class GatewayRequest:
 
     protocol: str
     model: str
-    prompt: Input | Forward
+    forward: Forward
     request_id: str
-    options: GenerateOptions = field(default_factory=GenerateOptions)
+    options: RouteOptions = field(default_factory=RouteOptions)
     user: str = ""
-    has_fallback: bool = False  # if the worker cannot forward HTTP, the caller sends the request again in another form
+    has_fallback: bool = False  # if the worker does not serve it in this form, the caller sends it in another
     prompt_index: int | None = None  # of an HTTP request's prompts, if the gateway generates each choice on its own
     is_joined: bool = False  # its stream becomes one response, so its client sees nothing before the end
-
-    def within(self, time_left_s: float | None) -> GatewayRequest:
-        """Return a copy of this request that times out in `time_left_s` seconds.
-
-        The timeout is unchanged if `time_left_s` is None, or is MAX_ADMISSION_S or more.
-        """
-        if time_left_s is None or time_left_s >= MAX_ADMISSION_S:
-            return self
-        return replace(self, options=self.options | {"timeout_s": max(MIN_TIMEOUT_S, time_left_s)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,9 +143,8 @@ class ServedRequest:
 
     @property
     def is_whole(self) -> bool:
-        """Whether a model server answers in one piece, which hides when its tokens come."""
-        prompt = self.request.prompt
-        return isinstance(prompt, Forward) and not prompt.http.is_stream
+        """Whether the response comes in one piece, which hides when its tokens come."""
+        return not self.request.forward.http.is_stream
 
     def enter_phase(self, phase: str) -> None:
         self.phase, self._tokens_at_phase = phase, self.tokens
@@ -173,7 +154,7 @@ class ServedRequest:
         self._span = spans.begin("request", self.traceparent, is_server=True)
         if self._span is not None:
             self.traceparent, request = self._span.traceparent, self.request
-            self.inference_span = begin_inference_span(spans, self.traceparent, request.model, request.prompt, request.options)
+            self.inference_span = begin_inference_span(spans, self.traceparent, request.model, request.forward.http.path, request.options)
 
     @property
     def exemplar(self) -> Exemplar:
@@ -195,7 +176,9 @@ class ServedRequest:
     def end(self, result: str) -> None:
         """Record the request's result and end its tracing span. Free the prompt, since this object is kept for the web console."""
         self.result = result
-        self.request, self.interrupt = replace(self.request, prompt=""), None
+        http = self.request.forward.http
+        self.request = replace(self.request, forward=Forward(HttpRequest(http.path, b"", is_stream=http.is_stream)))
+        self.interrupt = None
         self._is_interrupted = lambda: False  # which holds on to the call
         if self.inference_span is not None:
             self.inference_span.end("" if result == "ok" else result)
@@ -225,7 +208,5 @@ class ServedRequest:
             self.queued_at = now
             if self.phase != WAITING and event.phase is not Phase.UNKNOWN:
                 self.enter_phase(event.phase.value)
-        elif isinstance(event, Resumed):
-            self.resumes += not self.was_preempted
-            if self._span is not None:
-                self._span.add_event("resumed", {"from": event.from_worker, "to": event.to_worker, "index": event.index})
+        elif isinstance(event, Resumed) and self._span is not None:
+            self._span.add_event("resumed", {"from": event.from_worker, "to": event.to_worker, "index": event.index})

@@ -7,12 +7,11 @@ from typing import Final, NamedTuple
 from grpc import aio
 
 from roost.api.v1 import inference_pb2 as wire
-from roost.cluster.errors import ContextExceeded, InvalidField, PromptTooLong, RoostError
+from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.names import PRIORITIES, check_request_id
 from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.backend import Backend
-from roost.gateway.codec import PROTOCOL
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors
 from roost.gateway.http.call import FullResponse, HttpCall, RawHeaders, StreamStart
 from roost.gateway.http.deadlines import TIMEOUT_HEADER
@@ -28,6 +27,7 @@ from roost.relay.messages import WARNING_HEADER
 from roost.relay.routes import CHAT, Route
 from roost.service.telemetry.tracing import enter_trace
 
+PROTOCOL: Final = "grpc"
 MAX_SESSION_CHARACTERS: Final = 256
 # Fields of the translated request that an error may name, and their names in the proto.
 _PROTO_FIELDS: Final = {"chat_template_kwargs": "reasoning.enabled", "reasoning_effort": "reasoning.effort"}
@@ -73,13 +73,11 @@ class ApiCalls:
                 yield OpenCall(http, writer, context)
         except ApiError as error:
             result = early_result_of(error)
-            raise _with_reason_of(protocol, rpc_error_of(error, request.model)) from None
+            raise rpc_error_of(error, request.model) from None
         except RoostError as error:
             result = early_result_of(error)
             if isinstance(error, InvalidField) and error.field in _PROTO_FIELDS and error.field not in request.extra_json:
                 raise InvalidField(_PROTO_FIELDS[error.field], error.problem) from None
-            if isinstance(error, ContextExceeded):
-                raise _with_reason_of(protocol, error) from None
             raise
         finally:
             runs_of_call.reset(outside)
@@ -119,14 +117,6 @@ def _alternatives_of(request: Request) -> int | None:
     if isinstance(request, wire.ChatRequest | wire.CompleteRequest) and request.sampling.HasField("top_logprobs"):
         return request.sampling.top_logprobs
     return None
-
-
-def _with_reason_of(protocol: str, error: RoostError) -> RoostError:
-    """Give an overlong prompt the reason that it has in `protocol`. Only `roost.api.v1` has a reason of its own for that."""
-    if not isinstance(error, ContextExceeded):
-        return error
-    kind = ContextExceeded if protocol == PROTOCOL else PromptTooLong
-    return kind(error.field, error.problem)
 
 
 def _headers_of(options: wire.RequestOptions, context: Context) -> RawHeaders:

@@ -1,22 +1,21 @@
 """gRPC handlers of `inference.GRPCInferenceService`, for Triton and KServe clients."""
 
 import asyncio
-import uuid
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Final
 
 from grpc import aio
 
 from roost.api.v1 import inference_pb2 as api
-from roost.client import Completed, FinishReason, ModelSnapshot, RoostClient, Scheduled, Token, Usage
+from roost.client import ModelSnapshot, RoostClient
 from roost.cluster.errors import InvalidField, RoostError, UnknownModel
-from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.names import nearest_names
-from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
+from roost.gateway.errors import translate_errors
 from roost.gateway.http.errors import ApiError, rpc_error_of
 from roost.gateway.requests.generations import Generations
-from roost.gateway.requests.request import GatewayRequest, is_call_joined
+from roost.gateway.requests.request import is_call_joined
 from roost.gateway.servicers.api_calls import ApiCalls, OpenCall
 from roost.gateway.servicers.triton_tensors import (
     SAMPLING,
@@ -31,7 +30,6 @@ from roost.gateway.servicers.triton_tensors import (
 from roost.gateway.translation.grpc_request import body_of, completion_fields
 from roost.relay.routes import COMPLETIONS
 from roost.service.auth.delegation import authenticated_operator
-from roost.service.telemetry.tracing import enter_trace
 from roost.v1 import open_inference_pb2 as wire
 from roost.v1.open_inference_pb2_grpc import GRPCInferenceServiceServicer
 
@@ -105,14 +103,12 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
     # --- inference --------------------------------------------------------------------------------
 
     async def ModelInfer(self, request: wire.ModelInferRequest, context: Context) -> wire.ModelInferResponse:
-        enter_trace(context.invocation_metadata() or ())
-        return await self._whole_response(request, read_request(request), context, context.time_remaining())
+        return await self._whole_response(request, read_request(request), context)
 
     async def ModelStreamInfer(
         self, request_iterator: AsyncIterable[wire.ModelInferRequest], context: Context
     ) -> AsyncIterator[wire.ModelStreamInferResponse]:
         """Serve a stream's requests concurrently, tagging responses by id. A failed request gets an error and does not end the stream."""
-        enter_trace(context.invocation_metadata() or ())
         outbox: asyncio.Queue[wire.ModelStreamInferResponse | None] = asyncio.Queue(MAX_UNREAD)
         slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
 
@@ -154,74 +150,46 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
         if parsed.wants_final:
             yield final_response(request)
 
-    async def _whole_response(
-        self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None = None
-    ) -> wire.ModelInferResponse:
+    async def _whole_response(self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context) -> wire.ModelInferResponse:
         outside = is_call_joined.set(True)
         try:
-            async with aclosing(self._outputs(request, parsed, context, time_left_s)) as outputs:
+            async with aclosing(self._outputs(request, parsed, context)) as outputs:
                 pieces = [output async for output in outputs]
         finally:
             is_call_joined.reset(outside)
         text = parsed.output_prefix + "".join(piece.text for piece in pieces)
         return text_response(request, parsed, pieces[-1]._replace(text=text, tokens=sum(piece.tokens for piece in pieces)))
 
-    def _outputs(
-        self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None = None
-    ) -> AsyncGenerator[TextOutput]:
-        """Yield the output's pieces, the last of which has the finish reason. The responses name a group's choice of model."""
-        if parsed.server_settings:
-            return self._with_server_settings(request, parsed, context, time_left_s)
-        return self._generated(request, parsed, time_left_s)
+    async def _outputs(self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context) -> AsyncGenerator[TextOutput]:
+        """Yield the output's pieces, the last of which has the finish reason. The responses name a group's choice of model.
 
-    async def _with_server_settings(
-        self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None
-    ) -> AsyncGenerator[TextOutput]:
-        """Forward the request to the model's server. If its settings are rejected and may be ignored, generate without them."""
+        If the model rejects settings that may be ignored, the request runs without them.
+        """
         completion = as_completion(request, parsed)
         has_output = False
         with self._calls.open(PROTOCOL, completion, context, PROTOCOL) as call:
+            call.http.has_generate_defaults = True
             try:
-                async with aclosing(self._forwarded(request, parsed, completion, call)) as outputs:
+                async with aclosing(self._completed(request, completion, call)) as outputs:
                     async for output in outputs:
                         has_output = True
                         yield output
             except (ApiError, InvalidField) as error:
                 cause = rpc_error_of(error, request.model_name) if isinstance(error, ApiError) else error
-                if has_output or type(cause) is not InvalidField:
+                if has_output or type(cause) is not InvalidField or not parsed.server_settings:
                     raise
                 if not parsed.may_ignore_settings:
                     if cause.field in parsed.server_settings:
                         raise InvalidField(f"{SAMPLING}.{cause.field}", cause.problem) from None
                     raise
-                async with aclosing(self._generated(request, parsed, time_left_s)) as outputs:
+                plain = as_completion(request, replace(parsed, server_settings={}))
+                async with aclosing(self._completed(request, plain, call)) as outputs:
                     async for output in outputs:
                         yield output
 
-    async def _generated(
-        self, request: wire.ModelInferRequest, parsed: TextRequest, time_left_s: float | None
+    async def _completed(
+        self, request: wire.ModelInferRequest, completion: api.CompleteRequest, call: OpenCall
     ) -> AsyncGenerator[TextOutput]:
-        call = GatewayRequest(PROTOCOL, request.model_name, parsed.prompt, request.id[:128] or uuid.uuid4().hex, parsed.options)
-        counted = 0
-        with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
-            async with aclosing(with_translated_errors(self._generations.generate(call.within(time_left_s)))) as events:
-                async for event in events:
-                    if isinstance(event, Token) and event.text:
-                        counted += 1
-                        yield TextOutput(event.text, 1)
-                    elif isinstance(event, Scheduled) and event.decision.model:
-                        request.model_name = event.decision.model
-                    elif isinstance(event, Completed):
-                        yield _last_output(event.usage, counted, is_cut=event.finish_reason is FinishReason.LENGTH)
-
-    async def _forwarded(
-        self, request: wire.ModelInferRequest, parsed: TextRequest, completion: api.CompleteRequest, call: OpenCall
-    ) -> AsyncGenerator[TextOutput]:
-        engine = await self._calls.backend.models.engine_of(request.model_name)
-        if not may_have_http_server(engine):
-            name = min(parsed.server_settings)
-            raise InvalidField(f"{SAMPLING}.{name}", f"is not supported by the {engine} engine; remove it, or use another model")
-        call.http.has_generate_defaults = True
         body = body_of(completion, completion_fields(completion), is_stream=True)
         counted = 0
         async with aclosing(self._calls.stream(call, COMPLETIONS, body)) as events:
@@ -235,5 +203,5 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
                     yield _last_output(event.finished.usage, counted, is_cut=event.finished.finish_reason == api.FINISH_REASON_LENGTH)
 
 
-def _last_output(usage: Usage | api.Usage, counted_tokens: int, *, is_cut: bool) -> TextOutput:
+def _last_output(usage: api.Usage, counted_tokens: int, *, is_cut: bool) -> TextOutput:
     return TextOutput("", max(0, usage.completion_tokens - counted_tokens), "length" if is_cut else "stop", usage.prompt_tokens)

@@ -8,10 +8,9 @@ import math
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from roost.api.v1 import inference_pb2 as api
-from roost.client.requests import GenerateOptions
 from roost.cluster.chat import json_object
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import nearest_names
@@ -33,7 +32,7 @@ _MISSING_OUTPUTS: Final = ("logprobs", "cumulative_logprob")  # they are keyed b
 _NO_LOGPROBS: Final = "is not supported; use roost.api.v1.Inference or HTTP for log probabilities"
 _INPUTS: Final = {TEXT_INPUT: "BYTES", STREAM: "BOOL", SAMPLING: "BYTES", WITHOUT_INPUT: "BOOL"}
 _SWITCHES: Final = {f"return_{name}": "BOOL" for name in (*_OPTIONAL_OUTPUTS, *_MISSING_OUTPUTS)}
-# Settings that only a model's HTTP server applies, and their values without effect.
+# Settings that not every engine applies, and their values without effect.
 _SERVER_SETTINGS: Final[Mapping[str, object]] = {
     "bad_words": [], "best_of": 1, "ignore_eos": False, "include_stop_str_in_output": False, "length_penalty": 1, "logit_bias": {},
     "min_p": 0, "min_tokens": 0, "n": 1, "skip_special_tokens": True, "spaces_between_special_tokens": True, "stop_token_ids": [],
@@ -52,7 +51,7 @@ class TextRequest:
     """A text generation request, decoded from Triton's input tensors."""
 
     prompt: str
-    options: GenerateOptions
+    options: Mapping[str, Any]
     is_streamed: bool
     is_raw: bool  # tensors are sent as raw bytes
     wants_final: bool  # the stream ends with an empty response
@@ -167,7 +166,7 @@ def _parameters(request: wire.ModelInferRequest) -> Mapping[str, object]:
     return {name: getattr(one, one.WhichOneof("parameter_choice") or "", None) for name, one in parameters.items()}
 
 
-def read_sampling(values: Mapping[str, object]) -> GenerateOptions:
+def read_sampling(values: Mapping[str, object]) -> Mapping[str, Any]:
     """Parse sampling options with vLLM's names. Numbers may be strings. Raises InvalidField."""
     given = {name: value for name, value in values.items() if value is not None}
     for name in given.keys() - _NAMES - _SERVER_SETTINGS.keys():
@@ -176,16 +175,11 @@ def read_sampling(values: Mapping[str, object]) -> GenerateOptions:
         hint = ", ".join(nearest_names(name, [*_NAMES, *_SERVER_SETTINGS])) or ", ".join(sorted(_NAMES))
         raise InvalidField(f"{SAMPLING}.{name}", f"is not supported; try {hint}")
     stop = given.get("stop", [])
-    options = GenerateOptions(
-        max_tokens=int(_number(given, "max_tokens")),
-        temperature=_number(given, "temperature"),
-        top_p=_number(given, "top_p"),
-        top_k=max(0, int(_number(given, "top_k"))),  # vLLM uses -1 for no limit
-        stop=tuple(map(str, stop)) if isinstance(stop, list) else (str(stop),),
-        presence_penalty=_number(given, "presence_penalty"),
-        frequency_penalty=_number(given, "frequency_penalty"),
-        repeat_penalty=_number(given, "repetition_penalty"),
-    )
+    options: dict[str, Any] = {name: _number(given, name) for name in ("temperature", "top_p", "presence_penalty", "frequency_penalty")}
+    options["max_tokens"] = int(_number(given, "max_tokens"))
+    options["top_k"] = max(0, int(_number(given, "top_k")))  # vLLM uses -1 for no limit
+    options["stop"] = tuple(map(str, stop)) if isinstance(stop, list) else (str(stop),)
+    options["repeat_penalty"] = _number(given, "repetition_penalty")
     if not 0 <= options["repeat_penalty"] <= 2:  # a worker's own error would have its name for the setting
         raise InvalidField(f"{SAMPLING}.repetition_penalty", f"must be above 0 and up to 2 (got {options['repeat_penalty']:g})")
     if "seed" in given:
@@ -206,7 +200,7 @@ def _number(given: Mapping[str, object], name: str) -> float:
 
 
 def as_completion(request: wire.ModelInferRequest, parsed: TextRequest) -> api.CompleteRequest:
-    """Restate a request with `server_settings` for the model's HTTP server. It keeps the greedy default."""
+    """Restate a request as a completion, which is greedy by default."""
     options = parsed.options
     extra = dict(parsed.server_settings)
     sampling = api.Sampling(temperature=options["temperature"], stop=options["stop"], seed=options.get("seed"))

@@ -8,8 +8,10 @@ from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from roost.api.v1 import inference_pb2 as wire
-from roost.client import Action, Completed, Event, Phase, Progress, Scheduled, Usage
+from roost.client import Action
+from roost.flow.stream_events import Completed, Phase, Progress, Usage
 from roost.gateway.http.call import FullResponse
+from roost.gateway.router.messages import Event, Scheduled
 from roost.gateway.translation.from_chat import BadServerOutput, ChatOutput, TextPiece
 from roost.relay.logprobs import MIN_LOGPROB
 from roost.relay.sse import split_events

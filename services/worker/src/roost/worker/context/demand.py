@@ -4,8 +4,6 @@ from typing import Final, NamedTuple
 
 from msgspec import Raw
 
-from roost.cluster.chat import Chat, text_of_prompt
-from roost.cluster.embedding import Embedding, Input
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.media import with_short_media
 from roost.relay.routes import COMPLETIONS, INFILL, LLAMA_COMPLETION, Task
@@ -64,29 +62,20 @@ class ContextDemand(NamedTuple):
 NO_DEMAND: Final = ContextDemand(0, 1)
 
 
-def unpausable_tokens(prompt: Input | UpstreamBody, max_tokens: int, *, resumes_grammars: bool, ignores_tools: bool) -> int:
+def unpausable_tokens(prompt: UpstreamBody, max_tokens: int, *, resumes_grammars: bool, ignores_tools: bool) -> int:
     """Return the output that a stream is promised, or 0: all of one that cannot be continued, and a tool call if it offers tools."""
-    if isinstance(prompt, UpstreamBody):
-        if not prompt.http.is_stream or prompt.route.task is not Task.GENERATE:
-            return 0
-        has_tools = prompt.offers_tools
-        if prompt.route.path in GENERATING_PATHS and prompt.route is not INFILL:
-            body = GenerationBody(prompt.route.path, prompt.http.body)
-            if not body.can_continue(resumes_grammars=resumes_grammars):
-                return max_tokens or LONG_TOKENS
-    else:
-        has_tools = isinstance(prompt, Chat) and bool(prompt.option_values().get("tools"))
+    if not prompt.http.is_stream or prompt.route.task is not Task.GENERATE:
+        return 0
+    if prompt.route.path in GENERATING_PATHS and prompt.route is not INFILL:
+        body = GenerationBody(prompt.route.path, prompt.http.body)
+        if not body.can_continue(resumes_grammars=resumes_grammars):
+            return max_tokens or LONG_TOKENS
     tokens = LONG_TOKENS + SHORT_ANSWER_TOKENS
-    return min(max_tokens or tokens, tokens) if has_tools and not ignores_tools else 0
+    return min(max_tokens or tokens, tokens) if prompt.offers_tools and not ignores_tools else 0
 
 
-def demand_of(prompt: Input | UpstreamBody, max_tokens: int) -> ContextDemand:
-    """Estimate a request's needs. `max_tokens` is the limit of a request that is not forwarded, or 0."""
-    if isinstance(prompt, Embedding):
-        return NO_DEMAND
-    if not isinstance(prompt, UpstreamBody):
-        ignores_eos = isinstance(prompt, Chat) and prompt.option_values().get("ignore_eos") is True
-        return ContextDemand(len(text_of_prompt(prompt)) // TOKEN_BYTES, max_tokens, ignores_eos)
+def demand_of(prompt: UpstreamBody) -> ContextDemand:
+    """Estimate a request's needs."""
     if prompt.route.task is not Task.GENERATE:
         return NO_DEMAND
     is_batch = prompt.route in (COMPLETIONS, LLAMA_COMPLETION) and not prompt.is_one_generation

@@ -5,7 +5,6 @@ from functools import cached_property
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, MAX_CONTEXT_TOKENS, engine_kind
 from roost.cluster.models.auto_size import RESPONSE_TOKENS, AutoSize
@@ -22,7 +21,6 @@ from roost.worker.context.overflow import (
 )
 from roost.worker.core.memory.growth import paged_need
 from roost.worker.core.memory.options import NO_NEED, CacheNeed
-from roost.worker.engines.interface import Sampling
 from roost.worker.engines.upstream.errors import with_context_setting
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.kvcache.admission import LONG_TOKENS, Shortage
@@ -34,15 +32,14 @@ MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers r
 class RequestFit:
     """One request's needs. `resumed_tokens` counts the output from before a failover."""
 
-    def __init__(self, prompt: Input | UpstreamBody, sampling: Sampling, resumed_tokens: int) -> None:
-        self.sampling = sampling
+    def __init__(self, prompt: UpstreamBody, resumed_tokens: int) -> None:
         self.lacks_memory = False  # a larger cache might have held it, but there was none to be had
         self._prompt = prompt
         self._resumed_tokens = resumed_tokens
 
     @cached_property
     def _demand(self) -> ContextDemand:
-        return demand_of(self._prompt, self.sampling.max_tokens if self.sampling.max_tokens_is_explicit else 0)
+        return demand_of(self._prompt)
 
     def estimated_need(self, spec: ModelSpec) -> CacheNeed:
         """Return what the request probably needs of a model."""
@@ -70,7 +67,7 @@ class RequestFit:
     def _paged_need(self, size: AutoSize) -> CacheNeed:
         prompt, tokens = self._prompt, self._demand.prompt_tokens
         # vLLM would cut such a prompt to its present context.
-        if isinstance(prompt, UpstreamBody) and prompt.field("truncate_prompt_tokens", int) is not None:
+        if prompt.field("truncate_prompt_tokens", int) is not None:
             tokens = min(size.context_limit, tokens or len(prompt.http.body) // TOKEN_BYTES)
         return paged_need(size, tokens, self._demand.max_tokens)
 
@@ -119,10 +116,7 @@ class RequestFit:
         tokens = lowered_max_tokens(message, sent, demand.prompt_tokens)
         if not tokens:
             return False
-        if isinstance(self._prompt, UpstreamBody):
-            self._prompt.bound_output(self._resumed_tokens + tokens, only_given=True)
-        else:
-            self.sampling = replace(self.sampling, max_tokens=self._resumed_tokens + tokens)
+        self._prompt.bound_output(self._resumed_tokens + tokens, only_given=True)
         del self._demand
         return True
 

@@ -4,24 +4,21 @@ Engines run third-party code that may raise anything, and one model must not cra
 Expected errors pass through; others are logged once with their traceback and wrapped.
 """
 
-from dataclasses import replace
-from typing import Protocol, TypeGuard
+from typing import Protocol, TypeGuard, cast
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.embedding import Embedding, Input
-from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NotServedHere, message_of
+from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
 from roost.service.telemetry.logs import get_logger
+from roost.worker.engines.in_process.response import respond
 from roost.worker.engines.interface import (
-    NO_EMBEDDINGS,
-    Embedder,
     Engine,
     Events,
     Forwarding,
+    Generating,
     HasModes,
     LoadedModel,
     OwnsCache,
     Resume,
-    Sampling,
     ServerLoad,
     UnloadFailed,
 )
@@ -63,17 +60,11 @@ async def check(engine: Engine, spec: ModelSpec) -> None:
         raise ModelLoadFailed(spec.name, _describe(error)) from error
 
 
-def start(model: LoadedModel | WrappedModel, prompt: Input | UpstreamBody, sampling: Sampling, resume: Resume | None = None) -> Events:
-    """Start a generation, embedding or forwarded request on a model. Pass any unexpected error of its events to `failure`."""
-    if isinstance(prompt, UpstreamBody):
-        if not _forwards(model):
-            raise NotServedHere("the model's engine has no HTTP server", "call Generate")
-        return model.forward(prompt, sampling.request_id, resume)
-    if not isinstance(prompt, Embedding):
-        return model.generate(prompt, sampling, resume)
-    if not isinstance(model, Embedder):
-        raise InvalidField("input", NO_EMBEDDINGS)
-    return model.embed(replace(prompt, owner=owner) if (owner := sampling.origin.owner) else prompt, sampling.request_id)
+def start(model: LoadedModel | WrappedModel, request: UpstreamBody, request_id: str, resume: Resume | None = None) -> Events:
+    """Start a request on a model. Pass any unexpected error of its events to `failure`."""
+    if _forwards(model):
+        return model.forward(request, request_id, resume)
+    return respond(cast("Generating", model), request, request_id, resume)
 
 
 async def server_load(model: OwnsCache, name: str) -> ServerLoad | None:

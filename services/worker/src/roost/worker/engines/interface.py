@@ -1,7 +1,8 @@
 """The engine interface. Every implementation passes `test_engine_suite.py`.
 
-An `Engine` turns a model's configuration into a `LoadedModel`, which turns a prompt into tokens. Loading and closing never block the event
-loop. Closing a generation's async generator early frees its resources within one token.
+An `Engine` turns a model's configuration into a `LoadedModel`. That is either `Forwarding`, if it has an HTTP server, or `Generating`, if
+it turns a prompt into tokens itself. Loading and closing never block the event loop.
+Closing a generation's async generator early frees its resources within one token.
 """
 
 import enum
@@ -11,7 +12,6 @@ from typing import Final, Protocol, runtime_checkable
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
-from roost.cluster.embedding import Embedding, Input
 from roost.cluster.worker_state import PromptCacheMiss
 from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
@@ -23,7 +23,6 @@ from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 from roost.worker.engines.upstream.sse import StreamParser
 from roost.worker.kvcache.admission import Shortage
 
-PREFILL_PROGRESS_S: Final = 0.5  # interval between PrefillProgress events
 NO_CHAT_TEMPLATE: Final = (
     "need a chat template, and this model has none: use a chat model, set its options.chat_template (see `roost models set`), "
     "or send a prompt (/v1/completions, or Complete over gRPC)"
@@ -54,11 +53,11 @@ class ResumePolicy(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplingParams:
-    """The sampling fields shared by a request (`GenerationRequest`) and an engine call (`Sampling`).
+    """The sampling fields of a request.
 
     `temperature` 0.0 is greedy. `top_k` 0 and `top_p` 1.0 disable those filters. `seed` None lets the engine choose. Penalties apply to
     generated tokens, not to the prompt; 0.0 (1.0 for `repeat_penalty`) disables them. With `logprobs`, each token's `delta` carries its
-    log probability and that many top alternatives. `inherited_sampling` is as in worker.proto.
+    log probability and that many top alternatives.
     """
 
     temperature: float = 0.0
@@ -70,7 +69,6 @@ class SamplingParams:
     frequency_penalty: float = 0.0
     repeat_penalty: float = 1.0
     logprobs: int | None = None
-    inherited_sampling: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,9 +128,9 @@ class Paused:
 class Resume:
     """The earlier output of an interrupted generation, from which an engine continues after a failover or migration.
 
-    `ids` holds all `first_index` earlier tokens, or is empty if the previous engine gave no ids. `text` is their text as sent to the
-    caller. `fingerprint` identifies the engine and weights that started the generation, and `max_tokens` counts from that start. `state` is
-    the transferred KV cache; an engine that lacks a usable one repeats the prefill. `paused` has the output since, on this worker.
+    `text` is that of the `first_index` tokens that the caller has. `ids` is empty, because HTTP responses have no token ids. `fingerprint`
+    identifies the engine and weights that started the generation, and `max_tokens` counts from that start. `state` is the transferred KV
+    cache; an engine that lacks a usable one repeats the prefill. `paused` has the output since, on this worker.
     """
 
     first_index: int
@@ -243,16 +241,6 @@ class LoadedModel(Protocol):
     def fingerprint(self) -> str:
         """Identifies the engine, weights and settings, as `name=value` pairs joined by ";". Equal strings mean equal output."""
 
-    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent]:
-        """Generate a completion. Yield any `PrefillProgress`, then `PrefillDone`, the tokens, and finally `Finished`.
-
-        A generation that migrates ends with `Exported` instead, and one that must go on later with `Paused`. `Stalled` may occur at any
-        point. After a failover or a pause, `resume` holds the earlier output, and only new tokens are yielded.
-
-        Raises InvalidField if the prompt is empty or too long, has unknown token ids, or is a chat that the model cannot render. Raises
-        NoCapacity if the engine is busy, or EngineFailed, which affects other requests only if `is_model_lost` is set.
-        """
-
     async def wait_lost(self) -> str:
         """Wait until the model becomes unusable without being closed, as when its process dies, and return why. May never return."""
 
@@ -260,19 +248,25 @@ class LoadedModel(Protocol):
         """Free the model's memory. Running generations end with EngineFailed. Idempotent. Raises UnloadFailed if it stays in use."""
 
 
-@runtime_checkable
-class Embedder(Protocol):
-    """A loaded model that supports embeddings."""
+class Generating(LoadedModel, Protocol):
+    """A loaded model without an HTTP server. The worker translates chats and completions for it."""
 
-    def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent]:
-        """Compute embeddings. Yield `PrefillDone`, a `GeneratedToken` per input with its vector in `delta` and `Finished`, or `Paused`."""
+    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent]:
+        """Generate a completion. Yield any `PrefillProgress`, then `PrefillDone`, the tokens, and finally `Finished`.
+
+        A generation that migrates ends with `Exported` instead. `Stalled` may occur at any point. After a failover, `resume`
+        holds the earlier output, and only new tokens are yielded.
+
+        Raises InvalidField if the prompt is empty or too long, or is a chat that the model cannot render. Raises
+        NoCapacity if the engine is busy, or EngineFailed, which affects other requests only if `is_model_lost` is set.
+        """
 
 
 @runtime_checkable
 class HasModes(Protocol):
     """A loaded model whose server cannot do all its tasks with the same settings."""
 
-    async def mode_for(self, prompt: Input | UpstreamBody) -> bool | None:
+    async def mode_for(self, request: UpstreamBody) -> bool | None:
         """Return the `ModelSpec.embeds` with which the model must restart for this request, or None if it can serve it as it is."""
 
 
@@ -283,7 +277,7 @@ class Forwarding(Protocol):
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         """Proxy an HTTP request. Yield `PrefillDone` for a stream, the response as `HttpChunk`s, then `Finished`, `Exported` or `Paused`.
 
-        Raises NotServedHere if the caller should translate the request, and the errors of `LoadedModel.generate`.
+        Raises NotServedHere if the caller should translate the request, and the errors of `Generating.generate`.
         """
 
 
@@ -292,9 +286,6 @@ class Engine(Protocol):
 
     def expected_load_s(self, spec: ModelSpec) -> float:
         """Estimate the load time in seconds, for use until one is measured. Return 0.0 if the model is served remotely."""
-
-    def min_tokens(self, prompt: str) -> int:
-        """Return a cheap lower bound on the prompt's token count for any model, or 0 if unknown."""
 
     async def check(self, spec: ModelSpec) -> None:
         """Raise ModelLoadFailed if `load` is certain to fail: a missing or corrupt file, an unreachable server, an unset API key.
@@ -310,6 +301,14 @@ class Engine(Protocol):
 
     async def close(self) -> None:
         """Close all models that this engine loaded. Idempotent."""
+
+
+@runtime_checkable
+class CountsTokens(Protocol):
+    """An engine without an HTTP server that lets the worker reject an overlong prompt before the load."""
+
+    def min_tokens(self, prompt: str) -> int:
+        """Return a cheap lower bound on the prompt's token count for any model, or 0 if unknown."""
 
 
 @runtime_checkable

@@ -41,15 +41,6 @@ class ServerTraits:
     unmanaged_cache: UnmanagedCache | None = None  # of a llama.cpp server without `slots`
 
 
-def split_resume(resume: Resume | None) -> tuple[Resume | None, Paused | None]:
-    """Return the output from before a failover, and the pause on this worker. Either may be None."""
-    if resume is None:
-        return None, None
-    if not resume.first_index:
-        return None, resume.paused
-    return replace(resume, paused=None), resume.paused
-
-
 class ServerRequest:
     """One call's slot, which it holds from `take_slot` to the end of the `with` block. Pass the call to `attach` once it is sent."""
 

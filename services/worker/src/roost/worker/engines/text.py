@@ -2,11 +2,8 @@
 
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Final
 
 from roost.worker.engines.interface import GeneratedToken
-
-MAX_CHARACTERS_PER_TOKEN: Final = 256  # upper bound; the longest real tokens are runs of spaces
 
 
 class StopFilter:

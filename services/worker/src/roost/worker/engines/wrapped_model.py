@@ -1,8 +1,6 @@
 """The base class of loaded models that send requests through an `OpenAIModel` client and also manage its server, such as stopping it."""
 
-from roost.cluster.chat import Prompt
-from roost.cluster.embedding import Embedding
-from roost.worker.engines.interface import Events, Resume, Sampling, ServerLoad
+from roost.worker.engines.interface import Events, Resume, ServerLoad
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
@@ -25,12 +23,6 @@ class WrappedModel:
     def is_open(self) -> bool:
         """Whether the model has not been closed."""
         return self._upstream.is_open
-
-    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> Events:
-        return self._upstream.generate(prompt, sampling, resume)
-
-    def embed(self, embedding: Embedding, request_id: str) -> Events:
-        return self._upstream.embed(embedding, request_id)
 
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         return self._upstream.forward(request, request_id, resume)

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.embedding import Input
 from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, NotServedHere, RoostError
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
@@ -26,11 +25,12 @@ from roost.worker.engines import boundary
 from roost.worker.engines.adapter_model import AdapterModel
 from roost.worker.engines.interface import (
     Exported,
+    Finished,
     FinishReason,
-    GeneratedToken,
     LoadedModel,
     Paused,
     PrefillDone,
+    PrefillProgress,
     Resume,
     Stalled,
 )
@@ -44,7 +44,7 @@ from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.kvcache.admission import AFTER_RESTART, Shortage
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.requests.generation import AcceptedEvent, GenerationEvent, GenerationRequest
+from roost.worker.requests.generation import GenerationEvent, GenerationRequest, StartedEvent
 from roost.worker.requests.progress import RequestProgress
 
 LOGGED_WAIT_S: Final = 1.0
@@ -58,12 +58,13 @@ class AdmittedRequest:
 
     request: GenerationRequest
     spec: ModelSpec
-    engine_input: Input | UpstreamBody
+    body: UpstreamBody
     job: Job
     fit: RequestFit
     progress: RequestProgress
     adapter: AdapterModel | None = None
     resume: Resume | None = None
+    known_fingerprint: str = ""  # to its caller
     has_begun: bool = False  # an attempt has finished its prefill
     is_answered: bool = False
     is_queued: bool = False  # it must wait for another grant
@@ -115,8 +116,8 @@ class RequestAttempts:
         self._recorder = StreamRecorder(driver, metrics, clock=clock)
         self._clock = clock
 
-    async def stream(  # noqa: C901, PLR0912 - one loop, because each generator costs every token some CPU
-        self, run: AdmittedRequest, accepted: AcceptedEvent, state: PendingKvCache | None
+    async def stream(  # noqa: C901, PLR0912, PLR0915 - one loop, because each generator costs every token some CPU
+        self, run: AdmittedRequest, state: PendingKvCache | None
     ) -> AsyncGenerator[GenerationEvent | Exported]:
         """Send a request to its model and yield the response."""
         request, job, progress, recorder = run.request, run.job, run.progress, self._recorder
@@ -136,25 +137,26 @@ class RequestAttempts:
             paused = None
             run.is_answered = True
             try:
-                async with aclosing(boundary.start(model, run.engine_input, run.fit.sampling, run.resume)) as events:
+                async with aclosing(boundary.start(model, run.body, request.request_id, run.resume)) as events:
                     async for event in events:
                         if isinstance(event, HttpChunk):
                             if event.status >= 400 and self._puts_right(run, loaded, message_of_response(event)):
                                 break
                             chunk = event if event.status < 400 or run.fit.lacks_memory else response_for_client(loaded, event)
                             yield recorder.count_chunk(request, job, progress, chunk)
-                        elif isinstance(event, GeneratedToken):
-                            yield recorder.count_token(request, job, progress, event)
                         elif isinstance(event, Stalled):
                             recorder.handle_stall(request, job, progress, event)
                         elif isinstance(event, Paused):
                             paused = event
-                        elif isinstance(event, PrefillDone) and run.has_begun:
-                            progress.request_export = event.request_export
-                        else:
-                            run.has_begun |= isinstance(event, PrefillDone)
-                            if (outgoing := recorder.handle_event(event, progress, accepted, model.fingerprint)) is not None:
-                                yield outgoing
+                        elif isinstance(event, PrefillDone):
+                            if (started := self._after_prefill(run, event, model.fingerprint)) is not None:
+                                yield started
+                        elif isinstance(event, Exported):
+                            yield event
+                        elif isinstance(event, Finished):
+                            recorder.record_finish(job, progress, event)
+                        elif isinstance(event, PrefillProgress):
+                            progress.prefill_progress(event.read, event.of)
             except Exception as error:  # noqa: BLE001 - it is raised unless it can be put right
                 self._put_right_or_raise(run, loaded, error)
             if paused is not None:
@@ -169,6 +171,20 @@ class RequestAttempts:
                 if not job.has_output or _is_before_output(paused):
                     self._grant(run)
         self._resizer.record_use(job, progress.prompt_tokens + progress.completion_tokens, self._clock())
+
+    def _after_prefill(self, run: AdmittedRequest, event: PrefillDone, fingerprint: str) -> StartedEvent | None:
+        """Record that a stream has begun, and return the event that tells its caller what it needs for a failover."""
+        progress = run.progress
+        if run.has_begun:  # this is a later segment of the response
+            progress.request_export = event.request_export
+            return None
+        run.has_begun = True
+        progress.prefill_done(event)
+        is_resumed = run.request.generated.tokens > 0
+        if is_resumed:
+            self._metrics.resumed(run.job.model, is_exact=not event.approximate_because)
+        is_news = is_resumed or fingerprint != run.known_fingerprint
+        return StartedEvent(fingerprint, progress.approximate_because) if is_news else None
 
     async def _fit_server(self, run: AdmittedRequest) -> None:
         """Wait until the vLLM or SGLang server that the worker has sized is large enough for a request, as far as it can be."""
@@ -186,10 +202,7 @@ class RequestAttempts:
         user = JobCacheUser(
             run.job, run.fit, run.progress, self._driver, self._metrics, request_id=run.request.request_id, clock=self._clock
         )
-        if isinstance(run.engine_input, UpstreamBody):
-            run.engine_input.origin = run.engine_input.origin._replace(user=user)
-        else:
-            run.fit.sampling = replace(run.fit.sampling, origin=run.fit.sampling.origin._replace(user=user))
+        run.body.origin = run.body.origin._replace(user=user)
 
     def _grant(self, run: AdmittedRequest) -> None:
         """Start the clock of the request's prefill."""
@@ -336,7 +349,7 @@ class RequestAttempts:
                 if run.adapter is None:
                     await self._restart_for(run, lacks_adapter_cause(run.spec.name))
                     continue
-            if not boundary.has_modes(base := self._host.model(job)) or (embeds := await base.mode_for(run.engine_input)) is None:
+            if not boundary.has_modes(base := self._host.model(job)) or (embeds := await base.mode_for(run.body)) is None:
                 return run.adapter or self._host.model(job)
             recipes.set_embeds(job.replica, embeds=embeds)
             await self._reconcile(run)

@@ -105,7 +105,7 @@ class KvTransfer:
     def prefetch(self, request: GenerationRequest) -> AbstractAsyncContextManager[PendingKvCache | None]:
         """Fetch the request's KV cache from its previous worker in the background. Yield the task, or None if there is nothing to fetch."""
         before = request.generated
-        if not (before.handed_over_by and before.ids and request.generation_id):
+        if not (before.handed_over_by and before.tokens and request.generation_id):
             return nullcontext()
         return self._fetching(before.handed_over_by, request.generation_id)
 

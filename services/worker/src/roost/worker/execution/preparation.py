@@ -3,8 +3,6 @@
 from collections.abc import Awaitable, Callable
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.chat import Chat
-from roost.cluster.embedding import Input
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.worker_state import CacheResult
 from roost.relay.routes import CHAT
@@ -41,10 +39,10 @@ class ModelPreparation:
         self._checks = checks
         checks.add_observer(self._on_preflight_failure)
 
-    async def preflight(self, spec: ModelSpec, prompt: Input | UpstreamBody = "") -> None:
-        """Check the prompt and the model before anything is queued, loaded or evicted for them. Raises InvalidField or ModelLoadFailed."""
-        if not isinstance(prompt, UpstreamBody):
-            self._checks.check_prompt(spec, prompt)
+    async def preflight(self, spec: ModelSpec, request: UpstreamBody | None = None) -> None:
+        """Check a request and its model before anything is queued, loaded or evicted for them. Raises InvalidField or ModelLoadFailed."""
+        if request is not None:
+            self._checks.check_request(request)
         adapter = ""
         if spec.base:
             await self.adapters.check(spec)
@@ -59,7 +57,7 @@ class ModelPreparation:
                 raise refusal
             await self._checks.check_model(spec)
             await self._check_weights(spec.name)
-            if isinstance(prompt, Chat) or (isinstance(prompt, UpstreamBody) and prompt.route is CHAT):
+            if request is not None and request.route is CHAT:
                 await self._checks.check_chat(spec)
             if spec.auto_size is not None:
                 self._core.growth.record_peers(spec.name, await self._largest_cache(spec.name))

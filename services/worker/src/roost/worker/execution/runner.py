@@ -4,35 +4,30 @@ import asyncio
 import secrets
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from roost.cluster.catalogue import ModelSpec
-from roost.cluster.embedding import Input
 from roost.cluster.errors import (
     DeadlineImpossible,
     EngineFailed,
     HandedOver,
     InvalidField,
     NoCapacity,
-    NotServedHere,
     Preempted,
     RoostError,
     UnknownModel,
 )
-from roost.cluster.model_spec import engine_kind
+from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.prefix import TextBytes
-from roost.relay.sizes import input_bytes_of
+from roost.relay.routes import input_bytes_of
 from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job, OpenPrompt
 from roost.worker.core.request_status import RequestStatus, waiting_status
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.interface import (
     Exported,
-    Sampling,
 )
 from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.execution.attempts import AdmittedRequest, RequestAttempts
 from roost.worker.execution.kv_transfer import PendingKvCache
 from roost.worker.execution.preparation import ModelPreparation
@@ -41,7 +36,6 @@ from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
-from roost.worker.requests.named_settings import with_settings
 from roost.worker.requests.progress import RequestProgress
 from roost.worker.requests.tool_calls import ToolCallFinder, step_of
 
@@ -96,7 +90,7 @@ class RequestRunner:
     async def generate(
         self, request: GenerationRequest, progress: RequestProgress | None = None, state: PendingKvCache | None = None
     ) -> AsyncGenerator[GenerationEvent | Exported]:
-        """Run one request. Yield AcceptedEvent, optionally StartedEvent, the tokens, then CompletedEvent (or Exported on migration).
+        """Run one request. Yield AcceptedEvent if it was asked for, StartedEvent for a stream, the chunks, then CompletedEvent or Exported.
 
         Closing the generator frees the slot within one token. `progress` is updated for `request_status`. For a migrated request, `state`
         resolves to the KV cache from the previous worker.
@@ -107,34 +101,35 @@ class RequestRunner:
         """
         with self.count_rejections(request.model, request.decision_id):
             spec = self._core.catalogue.get(request.model)
-            request = with_settings(request, spec.request_for(request.model))
+            if spec.name in self._core.catalogue.retired:
+                raise UnknownModel(request.model)
             origin = request.origin_for(spec)
-            engine_input = self._engine_input(request, spec, origin)
-            await self._preparation.preflight(spec, engine_input)
+            body = UpstreamBody(request.http, request.model, spec, origin, generation_id=request.generation_id, attempt=request.attempt)
+            await self._preparation.preflight(spec, body)
         progress = progress or RequestProgress()
         prompt = None if origin.turn is None else OpenPrompt(origin.turn, request.hashes)
-        job, fit, position = self._admit(request, engine_input, progress, prompt)
+        job, fit, position = self._admit(request, body, progress, prompt)
         job.must_finish = request.must_finish
         job.prompt = prompt
-        job.is_unstreamed = request.http is not None and not request.http.is_stream
+        job.is_unstreamed = not request.http.is_stream
         job.can_leave_overdue_load = request.can_leave_overdue_load and not job.is_background
-        job.input_bytes = TextBytes(_input_bytes(request))
-        job.has_output = request.is_background and request.generated.first_index > 0
+        job.input_bytes = TextBytes(input_bytes_of(request.http))
+        job.has_output = request.is_background and request.generated.tokens > 0
         granted = self._waiters.wait(job)
-        progress.accepted(job, request.generated.first_index)
+        progress.accepted(job, request.generated.tokens)
         progress.approximate_because = request.generated.approximate_because
-        run, result = AdmittedRequest(request, spec, engine_input, job, fit, progress), "failed"
+        run, result = AdmittedRequest(request, spec, body, job, fit, progress), "failed"
         try:
-            accepted = self._accepted(request, job, fit.sampling, position, is_waiting=request.reports_start and not granted.done())
-            # Most callers of Forward need nothing from this event, and it would cost both sides a wake-up.
-            if request.http is None or accepted.is_waiting or (request.reports_start and accepted.model != request.model):
+            is_waiting = request.reports_start and not granted.done()
+            if (accepted := self._accepted(request, job, position, is_waiting=is_waiting)) is not None:
+                run.known_fingerprint = accepted.fingerprint
                 yield accepted
             await granted
             self._core.begin_turn(job, origin.turn, request.hashes, self._clock())
             self._driver.dispatch()
-            if accepted.is_waiting:
+            if is_waiting:
                 yield DequeuedEvent()
-            async with aclosing(self._attempts.stream(run, accepted, state)) as events:
+            async with aclosing(self._attempts.stream(run, state)) as events:
                 async for event in events:
                     yield event
             completed = self._recorder.complete(request, job, progress)
@@ -177,23 +172,17 @@ class RequestRunner:
         return progress.running_status(now) or waiting_status(self._core, progress.job, now)
 
     def _admit(
-        self, request: GenerationRequest, engine_input: Input | UpstreamBody, progress: RequestProgress, prompt: OpenPrompt | None
+        self, request: GenerationRequest, body: UpstreamBody, progress: RequestProgress, prompt: OpenPrompt | None
     ) -> tuple[Job, RequestFit, int]:
         """Queue the request, and start loading its model if needed. Return its job, its needs and its position in the queue."""
-        if request.http is not None:
-            sampling = Sampling(0, request_id=request.request_id)  # the body has the parameters
-        else:
-            with self.count_rejections(request.model, request.decision_id):
-                sampling = request.sampling_for(self._core.catalogue.get(request.model))
-        if sampling.seed is None and sampling.temperature > 0:
-            sampling = replace(sampling, seed=secrets.randbits(32))
-        progress.prefers_rerun = engine_input.prefers_rerun if isinstance(engine_input, UpstreamBody) else sampling.prefers_rerun
-        step = step_of(engine_input)
+        progress.prefers_rerun, progress.is_repeatable = body.prefers_rerun, body.is_repeatable
+        progress.repeats_plain_text = not may_have_http_server(body.spec.engine)
+        step = step_of(body)
         if step.offers_tools:
             progress.tool_calls = ToolCallFinder()
         now = self._clock()
         position = self._core.position(request, now, waited_s=request.waited_s)
-        fit = RequestFit(engine_input, sampling, request.generated.first_index)
+        fit = RequestFit(body, request.generated.tokens)
         try:
             spec = self._core.catalogue.get(request.model)
             base = self._core.catalogue.get(spec.base) if spec.base else spec
@@ -217,36 +206,24 @@ class RequestRunner:
         self._metrics.record_lookup(job.model, job.cache_result)
         return job, fit, position
 
-    def _accepted(self, request: GenerationRequest, job: Job, sampling: Sampling, position: int, *, is_waiting: bool) -> AcceptedEvent:
+    def _accepted(self, request: GenerationRequest, job: Job, position: int, *, is_waiting: bool) -> AcceptedEvent | None:
+        """Return the event for a request that is in the queue, if its caller needs it. It costs both sides a wake-up."""
+        if not (request.reports_acceptance or request.reports_start):
+            return None
         variant = self._core.catalogue.get(job.model).variant(request.model)
+        model = job.adapter or job.model if variant is None else variant.name
+        if not (request.reports_acceptance or is_waiting or model != request.model):
+            return None
         return AcceptedEvent(
             request.request_id or secrets.token_hex(8),
             self._core.node_id,
             job.cache_result,
             position,
-            seed=sampling.seed,
             fingerprint="" if job.adapter else self._host.fingerprint(job),  # an adapter's comes with StartedEvent
-            resumed_from=request.generated.first_index,
-            model=job.adapter or job.model if variant is None else variant.name,
+            model=model,
             is_waiting=is_waiting,
         )
 
     def _count_rejection(self, model: str) -> None:
         self._metrics.record_rejection(model if model in self._core.catalogue else "other")
         self._driver.dispatch()
-
-    def _engine_input(self, request: GenerationRequest, spec: ModelSpec, origin: RequestOrigin) -> Input | UpstreamBody:
-        """Return the engine's input for the request. Raises UnknownModel, NotServedHere or InvalidField."""
-        if spec.name in self._core.catalogue.retired:
-            raise UnknownModel(request.model)
-        if request.http is None:
-            return request.engine_input
-        if engine_kind(spec.engine).routes is None:
-            raise NotServedHere(f"{spec.name} runs on the {spec.engine} engine, which has no HTTP server", "call Generate")
-        return UpstreamBody(request.http, request.model, spec, origin, generation_id=request.generation_id, attempt=request.attempt)
-
-
-def _input_bytes(request: GenerationRequest) -> int:
-    if request.http is not None:
-        return input_bytes_of(request.http)
-    return 0 if request.embedding is None else request.embedding.input_bytes

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 
-from roost.cluster.chat import is_plain_text
 from roost.cluster.errors import (
     EngineFailed,
     HandedOver,
@@ -16,21 +15,13 @@ from roost.service.telemetry.logs import get_logger
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.interface import (
-    Exported,
     Finished,
-    GeneratedToken,
-    PrefillDone,
-    PrefillProgress,
     Stalled,
 )
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import (
-    AcceptedEvent,
     CompletedEvent,
-    GenerationEvent,
     GenerationRequest,
-    NumberedToken,
-    StartedEvent,
 )
 from roost.worker.requests.progress import RequestProgress
 
@@ -46,34 +37,16 @@ class StreamRecorder:
         self._metrics = metrics
         self._clock = clock
 
-    def handle_event(
-        self,
-        event: PrefillProgress | PrefillDone | Finished | Exported,
-        progress: RequestProgress,
-        accepted: AcceptedEvent,
-        fingerprint: str,
-    ) -> GenerationEvent | Exported | None:
-        """Update a request's progress from an engine event such as "prefill done". Return the event to send to the client, if any."""
-        match event:
-            case PrefillProgress(done, total):
-                progress.prefill_progress(done, total)
-            case PrefillDone():
-                progress.prefill_done(event)
-                if accepted.resumed_from and progress.job is not None:
-                    self._metrics.resumed(progress.job.model, is_exact=not event.approximate_because)
-                if accepted.resumed_from or accepted.fingerprint != fingerprint:
-                    return StartedEvent(fingerprint, progress.approximate_because)
-            case Finished(reason, prompt_tokens, completion_tokens, prompt_token_s, reuse):
-                progress.finished(reason, prompt_tokens, completion_tokens)
-                progress.cached_tokens, progress.is_estimate = 0 if reuse is None else max(0, reuse.reused), event.is_estimate
-                progress.reported_prefill_s = event.prefill_s
-                if reuse is not None and min(reuse.reused, reuse.recomputed) >= 0 and reuse.reused + reuse.recomputed >= MIN_SAVED_TOKENS:
-                    progress.prompt_cache = PromptCacheUse(reuse.reused + reuse.recomputed, reuse.reused, event.cache_miss)
-                if progress.job is not None:
-                    self._record_prefill(progress.job, prompt_token_s, reuse)
-            case Exported():
-                return event
-        return None
+    def record_finish(self, job: Job, progress: RequestProgress, finished: Finished) -> None:
+        """Record an engine's last event: the finish reason, the token counts and the use of its prefix cache."""
+        reuse = finished.reuse
+        progress.finished(finished.reason, finished.prompt_tokens, finished.completion_tokens)
+        progress.cached_tokens = 0 if reuse is None else max(0, reuse.reused)
+        progress.is_estimate = finished.is_estimate
+        progress.reported_prefill_s = finished.prefill_s
+        if reuse is not None and min(reuse.reused, reuse.recomputed) >= 0 and reuse.reused + reuse.recomputed >= MIN_SAVED_TOKENS:
+            progress.prompt_cache = PromptCacheUse(reuse.reused + reuse.recomputed, reuse.reused, finished.cache_miss)
+        self._record_prefill(job, finished.prompt_token_s, reuse)
 
     def _record_prefill(self, job: Job, token_s: float, reuse: PromptReuse | None) -> None:
         """Record what a server has said of a request's prefill. `token_s` is 0.0 if it has not timed that."""
@@ -95,19 +68,11 @@ class StreamRecorder:
         if request.can_fail_over_on_stall and progress.is_plain_text:
             raise HandedOver(self._core.node_id)
 
-    def count_token(self, request: GenerationRequest, job: Job, progress: RequestProgress, token: GeneratedToken) -> NumberedToken:
-        """Record a generated token, and return it with its position in the output."""
-        if token.delta and progress.is_plain_text:
-            progress.is_plain_text = is_plain_text(token.delta)
-        if token.delta and progress.tool_calls is not None:
-            progress.tool_calls.feed(token.delta.encode("utf-8", "replace"))
-        return NumberedToken(self._record_tokens(request, job, progress, 1), token.id, token.text, token.delta)
-
     def count_chunk(self, request: GenerationRequest, job: Job, progress: RequestProgress, chunk: HttpChunk) -> HttpChunk:
         """Record the tokens in a chunk of a forwarded response, and return the chunk."""
         progress.is_plain_text = chunk.is_plain_text
         progress.is_rejected |= chunk.status >= 400
-        if chunk.status in MISSING_ROUTE_STATUSES and request.http is not None:
+        if chunk.status in MISSING_ROUTE_STATUSES:
             job.will_be_resent = is_translated(request.http.path)
         if progress.tool_calls is not None:
             progress.tool_calls.feed(chunk.body)
@@ -115,22 +80,21 @@ class StreamRecorder:
             self._record_tokens(request, job, progress, chunk.tokens)
         return chunk
 
-    def _record_tokens(self, request: GenerationRequest, job: Job, progress: RequestProgress, count: int) -> int:
-        """Record `count` new tokens in `progress` and the metrics. Return the position of the first of them in the request's output."""
+    def _record_tokens(self, request: GenerationRequest, job: Job, progress: RequestProgress, count: int) -> None:
+        """Record `count` new tokens in `progress` and the metrics."""
         now = self._clock()
         index = progress.token(now, count)
         before = request.generated
-        if index == before.first_index:
+        if index == before.tokens:
             self._core.first_token(job, now)
             self._driver.dispatch()
-        if before.handed_over_s is not None and index == before.first_index:
+        if before.handed_over_s is not None and index == before.tokens:
             self._metrics.record_migration_pause(
                 job.model, before.handed_over_s + progress.first_token_s, used_kv_cache=progress.used_kv_cache
             )
         if index == 0 and not job.is_unstreamed:
             self._metrics.first_token(job.model, job.cache_result, progress.first_token_s)
         self._metrics.generated(job.model, count)
-        return index
 
     def complete(self, request: GenerationRequest, job: Job, progress: RequestProgress) -> CompletedEvent:
         """Record the end of a stream and return its last event. Raises EngineFailed if the engine gave no finish reason."""

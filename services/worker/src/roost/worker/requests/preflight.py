@@ -7,13 +7,13 @@ from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, text_of_prompt
-from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField, ModelLoadFailed
-from roost.cluster.model_spec import engine_kind
-from roost.relay.routes import CHAT, COMPLETIONS, route_for
+from roost.cluster.model_spec import may_have_http_server
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines import boundary
-from roost.worker.engines.interface import NO_CHAT_TEMPLATE, NO_EMBEDDINGS, Engine
+from roost.worker.engines.in_process.request import read_call
+from roost.worker.engines.interface import NO_CHAT_TEMPLATE, CountsTokens, Engine
+from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.timeouts import scaled_timeout
 
 CHECK_TIMEOUT_S: Final = 30.0  # allows for reading a vocabulary from a slow disk; remote servers have their own timeout
@@ -37,21 +37,18 @@ class PreflightChecks:
         """Register an observer that is called once for each failed model check."""
         self._observers.append(observer)
 
-    def check_prompt(self, spec: ModelSpec, prompt: Input) -> None:
-        """Raise InvalidField if the prompt is certain to exceed the context window, or the model does not support embeddings."""
-        if isinstance(prompt, Embedding) and not spec.has_embeddings:
-            raise InvalidField("input", NO_EMBEDDINGS)
-        if engine_kind(spec.engine).routes is not None and prompt and not isinstance(prompt, Embedding):
-            route_for(spec, "POST", (CHAT if isinstance(prompt, Chat) else COMPLETIONS).path)
-        text = max(prompt.inputs, key=len) if isinstance(prompt, Embedding) else text_of_prompt(prompt)
-        engine = self._engines.get(spec.engine)
-        limit = spec.context_limit
-        least = 0 if engine is None or not limit else engine.min_tokens(text)
-        if least >= limit > 0:
-            field = "input" if isinstance(prompt, Embedding) else "prompt"
+    def check_request(self, request: UpstreamBody) -> None:
+        """Check a request for an engine without an HTTP server. Raises as `read_call` does, also if the prompt cannot fit the context."""
+        spec = request.spec
+        if may_have_http_server(spec.engine):
+            return
+        prompt = read_call(request).prompt
+        text, engine = text_of_prompt(prompt), self._engines.get(spec.engine)
+        least = engine.min_tokens(text) if isinstance(engine, CountsTokens) else 0
+        if least >= spec.context_limit > 0:
             raise InvalidField(
-                "messages" if isinstance(prompt, Chat) else field,
-                f"has {len(text)} characters, {least} tokens or more; the context holds {limit}, prompt and completion",
+                "messages" if isinstance(prompt, Chat) else "prompt",
+                f"has {len(text)} characters, {least} tokens or more; the context holds {spec.context_limit}, prompt and completion",
             )
 
     async def check_chat(self, spec: ModelSpec) -> None:

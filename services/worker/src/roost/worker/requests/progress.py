@@ -28,6 +28,8 @@ class RequestProgress:
         self.tool_calls: ToolCallFinder | None = None  # set if the request offers tools
         self.can_continue = True  # see PrefillDone
         self.prefers_rerun = False  # after a stop, it would start again
+        self.is_repeatable = False  # see UpstreamBody
+        self.repeats_plain_text = False  # its engine has no HTTP server, so the worker gives all attempts one seed
         self.is_rejected = False  # the model server rejected a forwarded request
         self.reason: FinishReason | None = None
         self._resumed_from = 0

@@ -59,7 +59,7 @@ class TenantResolver:
         self._low_weights: dict[str, float] = {}  # stated weights below 1, so that bypassing the gateway does not raise them
         self._has_warned = False
 
-    def resolve(self, wire: worker_pb2.GenerateRequest) -> TenantShare | None:
+    def resolve(self, wire: worker_pb2.RequestEnvelope) -> TenantShare | None:
         """Return the request's tenant and priority, or None if it has no tenant. Raises InvalidField."""
         identity = caller.get()
         name = "" if identity is None else identity.tenant
@@ -71,7 +71,7 @@ class TenantResolver:
                 get_logger().warning("tenant_ignored", caller=str(identity), why=_IGNORED)
         return self._configured(wire, name) if name or self._tenants is not None else None
 
-    def owner(self, wire: worker_pb2.GenerateRequest) -> str:
+    def owner(self, wire: worker_pb2.RequestEnvelope) -> str:
         """Return whose prompt caches the request uses. Raises InvalidField."""
         identity = caller.get()
         owner = verified_owner(stated_owner(wire)) or ""
@@ -80,7 +80,7 @@ class TenantResolver:
             return UNVERIFIED + owner
         return owner
 
-    def _stated(self, wire: worker_pb2.GenerateRequest, own_name: str) -> TenantShare:
+    def _stated(self, wire: worker_pb2.RequestEnvelope, own_name: str) -> TenantShare:
         """Return the tenant, fair-share weight and priority that a trusted caller, such as a gateway, set in the request.
 
         A caller that sets a weight is trusted to have enforced the tenant's priority limit. Otherwise the weight and the limit come from
@@ -96,7 +96,7 @@ class TenantResolver:
             self._low_weights[name] = weight
         return TenantShare(Tenant(name, weight), wire.priority, check_priority(wire.asked_priority, "asked_priority"))
 
-    def _configured(self, wire: worker_pb2.GenerateRequest, name: str) -> TenantShare:
+    def _configured(self, wire: worker_pb2.RequestEnvelope, name: str) -> TenantShare:
         priority = check_priority(wire.priority)
         if self._tenants is None:
             return TenantShare(Tenant(name, self._low_weights.get(name, 1.0)), priority, 0)

@@ -3,9 +3,7 @@
 import re
 from typing import Final
 
-from roost.cluster.chat import Chat
-from roost.cluster.embedding import Input
-from roost.worker.core.agent_tasks import PLAIN_STEP, TaskStep
+from roost.worker.core.agent_tasks import TaskStep
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
 # A quote inside a JSON string is escaped, so no generated text can match. The finish reason is of no use: some servers give "stop".
@@ -18,15 +16,9 @@ _TOOL_RESULT: Final = re.compile(rb'_(?:call|use)_id"|"call_id"|"role"\s*:\s*"(?
 _OVERLAP_BYTES: Final = 128  # a body that is not a stream may be cut anywhere
 
 
-def step_of(request: Input | UpstreamBody) -> TaskStep:
+def step_of(request: UpstreamBody) -> TaskStep:
     """Return a request's prompt, in a form that the conversation's next prompt extends, and what it shows of tools."""
-    if isinstance(request, UpstreamBody):
-        prompt, offers_tools = request.prompt_json(), request.offers_tools
-    elif isinstance(request, Chat):
-        text = "".join([part for message in request.messages for part in (message.role, message.content, message.more)])
-        prompt, offers_tools = text.encode("utf-8", "replace"), bool(request.options and request.option_values().get("tools"))
-    else:
-        return TaskStep(request.encode("utf-8", "replace")) if isinstance(request, str) else PLAIN_STEP
+    prompt, offers_tools = request.prompt_json(), request.offers_tools
     return TaskStep(prompt, offers_tools, offers_tools and _TOOL_RESULT.search(prompt) is not None)
 
 

@@ -2,8 +2,6 @@
 
 from collections.abc import Mapping
 
-from roost.cluster.chat import Chat, ChatMessage, check_messages
-from roost.cluster.embedding import Embedding
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.prefix import NO_HASHES, PromptHashes, TextBytes
@@ -18,7 +16,6 @@ from roost.worker.requests.generation import (
     DequeuedEvent,
     GenerationEvent,
     GenerationRequest,
-    NumberedToken,
     PhaseTimes,
     StartedEvent,
 )
@@ -57,34 +54,25 @@ _POLICIES_FROM_WIRE: Mapping[worker_pb2.ResumePolicy.ValueType, ResumePolicy] = 
 def forward_request_from_wire(
     wire: worker_pb2.ForwardRequest, share: TenantShare | None = None, owner: str = "", *, has_had_keys: bool = False
 ) -> GenerationRequest:
-    """Decode and validate a client's HTTP request that the worker is to forward to the model's server. Raises InvalidField."""
+    """Decode and validate a request. `share` and `owner` have been verified. Raises InvalidField."""
     flat = wire.headers[:]  # a slice is several times faster than iterating
     if len(flat) % 2:
         raise InvalidField("headers", "must alternate names and values")
     headers = tuple(zip(flat[::2], flat[1::2], strict=True))
     http = HttpRequest(wire.path, wire.body, headers, wire.method, wire.stream, wire.continuable, wire.deterministic)
-    if wire.generate_defaults:
-        http.headers = tuple(each for each in headers if each[0] != ":requires")  # which a gateway of 0.6.0 adds
-        http.has_generate_defaults = True
+    http.has_generate_defaults = wire.generate_defaults
     if share is not None:
         http.tenant_priority = share.priority
     if wire.forwards_priority:
         http.server_priority = wire.envelope.priority if share is None else share.priority
-    return generation_request_from_wire(wire.envelope, http, share, owner, has_had_keys=has_had_keys)
+    return _with_envelope(http, wire.envelope, share, owner, has_had_keys=has_had_keys)
 
 
-def generation_request_from_wire(
-    wire: worker_pb2.GenerateRequest,
-    http: HttpRequest | None = None,
-    share: TenantShare | None = None,
-    owner: str = "",
-    *,
-    has_had_keys: bool = False,
+def _with_envelope(
+    http: HttpRequest, wire: worker_pb2.RequestEnvelope, share: TenantShare | None, owner: str, *, has_had_keys: bool
 ) -> GenerationRequest:
-    """Decode and validate a gRPC generation request. `share` and `owner` have been verified. Raises InvalidField."""
     return GenerationRequest(
         model=wire.model,
-        prompt=wire.prompt,
         request_id=wire.request_id,
         priority=wire.priority if share is None else share.priority,
         tenant=None if share is None else share.tenant,
@@ -92,11 +80,6 @@ def generation_request_from_wire(
         cluster_has_had_keys=has_had_keys,
         requested_priority=0 if share is None else share.requested_priority,
         max_tokens=wire.max_tokens,
-        temperature=wire.temperature,
-        top_p=wire.top_p,
-        top_k=wire.top_k,
-        seed=wire.seed if wire.HasField("seed") else None,
-        stop=tuple(wire.stop[:]),
         decision_id=wire.decision_id,
         waited_s=wire.waited_s,
         time_left_s=wire.time_left_s,
@@ -111,23 +94,12 @@ def generation_request_from_wire(
         generation_id=wire.generation_id,
         attempt=wire.attempt,
         resume_policy=_policy_from_wire(wire.resume_policy),
-        presence_penalty=wire.presence_penalty,
-        frequency_penalty=wire.frequency_penalty,
-        repeat_penalty=wire.repeat_penalty,
-        logprobs=wire.logprobs if wire.HasField("logprobs") else None,
-        inherited_sampling=tuple(wire.inherited_sampling[:]),
-        chat=_chat_from_wire(wire) if wire.messages or wire.chat_options_json else None,
-        embedding=Embedding(tuple(wire.embed), wire.dimensions) if wire.embed else None,
         caller=scoped_caller(wire.caller),
         reports_start=wire.reports_start,
+        reports_acceptance=wire.reports_acceptance,
         is_background=wire.background or (share is not None and share.is_background),
         http=http,
     )
-
-
-def _chat_from_wire(wire: worker_pb2.GenerateRequest) -> Chat:
-    check_messages(len(wire.messages))
-    return Chat(tuple(ChatMessage(message.role, message.content, message.more_json) for message in wire.messages), wire.chat_options_json)
 
 
 def _policy_from_wire(wire: worker_pb2.ResumePolicy.ValueType) -> ResumePolicy:
@@ -148,7 +120,6 @@ def generated_from_wire(wire: worker_pb2.Generated) -> Generated:
     """Decode the output that a client received before its request failed over to this worker. Raises InvalidField."""
     is_approximate = wire.exactness == worker_pb2.EXACTNESS_APPROXIMATE
     return Generated(
-        ids=tuple(wire.ids),
         text=wire.text,
         tokens=wire.tokens,
         fingerprint=wire.fingerprint,
@@ -156,34 +127,31 @@ def generated_from_wire(wire: worker_pb2.Generated) -> Generated:
         approximate_because=(wire.approximate_because or UNKNOWN_REASON) if is_approximate else "",
         handed_over_s=wire.handed_over_s if wire.HasField("handed_over_s") else None,
         handed_over_by=wire.handed_over_by,
-        seed_was_chosen=wire.seed_was_chosen,
     )
 
 
-def generation_event_to_wire(event: GenerationEvent) -> worker_pb2.GenerateResponse:
+def generation_event_to_wire(event: GenerationEvent) -> worker_pb2.ForwardResponse:
     match event:
         case HttpChunk():
-            response = worker_pb2.GenerateResponse()
+            response = worker_pb2.ForwardResponse()
             chunk = response.http
             chunk.body, chunk.tokens, chunk.stream = event.body, event.tokens, event.is_stream
             if event.status:
                 chunk.status, chunk.continuation = event.status, event.is_continuation
                 chunk.headers.extend([part for header in event.headers for part in header])
             return response
-        case NumberedToken(index, token_id, text, delta):
-            return worker_pb2.GenerateResponse(token=worker_pb2.Token(index=index, id=token_id, text=text, delta_json=delta))
         case AcceptedEvent():
-            return worker_pb2.GenerateResponse(accepted=_accepted_to_wire(event))
+            return worker_pb2.ForwardResponse(accepted=_accepted_to_wire(event))
         case DequeuedEvent():
             return request_status_to_wire(RequestStatus(GenerationPhase.PREFILL))
         case StartedEvent(fingerprint, because):
             started = worker_pb2.GenerationStarted(fingerprint=fingerprint, exactness=_exactness(because), approximate_because=because)
-            return worker_pb2.GenerateResponse(started=started)
+            return worker_pb2.ForwardResponse(started=started)
         case CompletedEvent():
-            return worker_pb2.GenerateResponse(completion=_completion_to_wire(event))
+            return worker_pb2.ForwardResponse(completion=_completion_to_wire(event))
 
 
-def request_status_to_wire(status: RequestStatus) -> worker_pb2.GenerateResponse:
+def request_status_to_wire(status: RequestStatus) -> worker_pb2.ForwardResponse:
     progress = worker_pb2.Progress(
         phase=GENERATION_PHASES[status.phase],
         ahead=status.ahead,
@@ -192,7 +160,7 @@ def request_status_to_wire(status: RequestStatus) -> worker_pb2.GenerateResponse
         fetched_bytes=status.fetched_bytes,
         fetch_total_bytes=status.fetch_total_bytes,
     )
-    return worker_pb2.GenerateResponse(progress=progress)
+    return worker_pb2.ForwardResponse(progress=progress)
 
 
 def _exactness(approximate_because: str) -> worker_pb2.Exactness.ValueType:
@@ -205,9 +173,7 @@ def _accepted_to_wire(accepted: AcceptedEvent) -> worker_pb2.GenerationAccepted:
         worker_id=accepted.worker_id,
         cache_result=CACHE_RESULTS[accepted.cache_result],
         queue_position=accepted.queue_position,
-        seed=accepted.seed,
         fingerprint=accepted.fingerprint,
-        resumed_from=accepted.resumed_from,
         model=accepted.model,
         is_waiting=accepted.is_waiting,
     )

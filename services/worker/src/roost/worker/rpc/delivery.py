@@ -36,7 +36,7 @@ SUPERSEDE_TIMEOUT_S: Final = 5.0  # time allowed for an older attempt to end
 EXPORT_TIMEOUT_S: Final = 10.0  # time allowed for a KV cache export
 CONTENDED_SHARE: Final = 0.5  # scales the reader timeout while other requests wait for a slot
 
-Response = worker_pb2.GenerateResponse
+Response = worker_pb2.ForwardResponse
 Write = Callable[[Response], Awaitable[None]]
 log = get_logger()
 
@@ -62,8 +62,8 @@ class Delivery:
     @property
     def mobility(self) -> Mobility:
         """What another worker could do with the response so far."""
-        http, progress = self.request.http, self.progress
-        is_repeatable = progress.is_plain_text if http is None else http.is_deterministic
+        progress = self.progress
+        is_repeatable = progress.is_repeatable or (progress.repeats_plain_text and progress.is_plain_text)
         return mobility_of(can_continue=progress.is_plain_text and progress.can_continue, is_repeatable=is_repeatable)
 
     def can_migrate(self, why: MigrationReason) -> bool:
@@ -230,7 +230,7 @@ class Deliveries:
                 status = self._runtime.request_status(delivery.progress)
                 if status is not None:
                     delivery.write_in_background(request_status_to_wire(status), tasks)
-                elif delivery.request.generation_id:  # not accepted yet; callers without an id expect `accepted` first
+                else:  # it is not accepted yet
                     delivery.write_in_background(Response(progress=worker_pb2.Progress()), tasks)
 
     def _migrate(self, delivery: Delivery, now: float) -> None:

@@ -101,7 +101,7 @@ class HeldOutput:
 def _may_be_continued(request: GenerationRequest) -> bool:
     if not request.generation_id or request.resume_policy is not ResumePolicy.FAST:
         return False
-    return request.embedding is None if request.http is None else request.http.is_stream and request.http.can_continue
+    return request.http.is_stream and request.http.can_continue
 
 
 def _leaves_plain_text(event: GenerationEvent, progress: RequestProgress) -> bool:

@@ -4,6 +4,7 @@ import asyncio
 import gzip
 from collections.abc import AsyncIterable, Callable, Iterable
 from contextlib import AbstractContextManager, aclosing, nullcontext
+from typing import Final
 
 import grpc
 from prometheus_client import CollectorRegistry, generate_latest
@@ -25,11 +26,12 @@ from roost.worker.execution.runtime import Runtime
 from roost.worker.hosting.model_history import commanded_by
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.requests.generation import GenerationRequest
-from roost.worker.requests.memory import memory_of
 from roost.worker.requests.tenancy import TenantResolver, scoped_caller
-from roost.worker.rpc.codec import CACHE_RESULTS, forward_request_from_wire, generation_id_from_wire, generation_request_from_wire
+from roost.worker.rpc.codec import CACHE_RESULTS, forward_request_from_wire, generation_id_from_wire
 from roost.worker.rpc.delivery import Deliveries, Write
 from roost.worker.rpc.spans import generation_spans
+
+BODY_COPIES: Final = 2  # as received, and as sent to the server; receiving it takes as many again
 
 
 class WorkerServicer(worker_pb2_grpc.WorkerServicer):
@@ -63,31 +65,17 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         self._tenants = tenants
         self._request_memory = RequestMemory(request_memory_bytes)
 
-    async def Generate(  # type: ignore[override]  # uses context.write, which the stubs do not model
-        self,
-        request: worker_pb2.GenerateRequest,
-        context: grpc.aio.ServicerContext[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse],
-    ) -> None:
-        with self._runtime.count_rejections(request.model, request.decision_id):
-            share = self._tenants.resolve(request)
-            owner = self._tenants.owner(request)
-            generation = generation_request_from_wire(request, None, share, owner, has_had_keys=self._tenants.has_had_keys())
-            held = self._request_memory.holding(*memory_of(generation))
-        parent = request.traceparent
-        del request  # free the duplicate of the prompt
-        with held, self._traced(generation, parent, context.write) as write:
-            await self._deliveries.deliver(generation, write)
-
-    async def Forward(  # type: ignore[override]  # as Generate
+    async def Forward(  # type: ignore[override]  # uses context.write, which the stubs do not model
         self,
         request: worker_pb2.ForwardRequest,
-        context: grpc.aio.ServicerContext[worker_pb2.ForwardRequest, worker_pb2.GenerateResponse],
+        context: grpc.aio.ServicerContext[worker_pb2.ForwardRequest, worker_pb2.ForwardResponse],
     ) -> None:
         envelope = request.envelope
         with self._runtime.count_rejections(envelope.model, envelope.decision_id):
             share = self._tenants.resolve(envelope)
             generation = forward_request_from_wire(request, share, self._tenants.owner(envelope), has_had_keys=self._tenants.has_had_keys())
-            held = self._request_memory.holding(*memory_of(generation))
+            size_bytes = BODY_COPIES * len(generation.http.body)
+            held = self._request_memory.holding(size_bytes, size_bytes)
         parent = envelope.traceparent
         del request, envelope  # free the duplicate of the body
         with held, self._traced(generation, parent, context.write) as write:

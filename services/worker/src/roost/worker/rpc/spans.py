@@ -9,7 +9,7 @@ from roost.service.telemetry.tracing import Spans
 from roost.v1 import worker_pb2
 from roost.worker.requests.generation import GenerationRequest
 
-Write = Callable[[worker_pb2.GenerateResponse], Awaitable[None]]
+Write = Callable[[worker_pb2.ForwardResponse], Awaitable[None]]
 
 
 @contextmanager
@@ -24,7 +24,7 @@ def generation_spans(spans: Spans, request: GenerationRequest, parent: str, writ
         return
     began_s, last = time.time(), worker_pb2.Completion()
 
-    def capturing_write(response: worker_pb2.GenerateResponse) -> Awaitable[None]:
+    def capturing_write(response: worker_pb2.ForwardResponse) -> Awaitable[None]:
         if response.HasField("completion"):
             last.CopyFrom(response.completion)
         return write(response)

@@ -17,11 +17,12 @@ from statistics import median
 from roost.cli.local.cluster import start, state_or_none, wait_registered
 from roost.cli.local.process_specs import ClusterOptions, Mode, ProcessSpec, cluster_processes
 from roost.cli.local.processes import Child, Processes, local_processes
-from roost.client.client import RoostClient
-from roost.client.results import Accepted, Completed, Event, Scheduled, Token
 from roost.cluster.errors import NoCapacity, RoostError
 from roost.cluster.values import copy_as
 from roost.cluster.worker_state import CacheResult
+from roost.flow.stream_events import Accepted, Completed
+from roost.gateway.router.messages import Event, Scheduled
+from roost.gateway.text_client import TextClient, Token
 from roost.lab.experiments.run_spec import (
     CENTRAL,
     DECISIONS,
@@ -131,7 +132,7 @@ async def cluster(spec: RunSpec, folder: Path) -> AsyncIterator[Cluster]:
     specs = cluster_processes(options)
     async with local_processes(folder) as processes:
         await start(processes, specs, HOST)
-        async with RoostClient(options.targets) as client:
+        async with TextClient(options.targets) as client:
             await wait_registered(processes, client, timeout_s=START_TIMEOUT_S, on_progress=lambda _: None)
         yield Cluster(processes, specs, options.targets)
 
@@ -158,7 +159,7 @@ class LiveClients:
     the worker's queue, load and prefill time. Retries and cold starts are not sampled.
     """
 
-    def __init__(self, clients: list[RoostClient], clock: Callable[[], float]) -> None:
+    def __init__(self, clients: list[TextClient], clock: Callable[[], float]) -> None:
         self.records: list[RequestRecord] = []
         self.round_trips_s: list[float] = []
         self._rotation = itertools.cycle(clients)
@@ -172,7 +173,7 @@ class LiveClients:
                 requests.create_task(self._request(number, request, next(self._rotation)))
         self.records.sort(key=lambda record: record.request_id)
 
-    async def _request(self, number: int, request: TimedRequest, client: RoostClient) -> None:
+    async def _request(self, number: int, request: TimedRequest, client: TextClient) -> None:
         observed, sent_at = _RequestProgress(), self._clock()
         prompt = "x" * (4 * request.prompt_tokens)
         try:
@@ -198,7 +199,7 @@ class LiveClients:
         )
 
     @staticmethod
-    def _record_event(observed: _RequestProgress, event: Event, after_s: float) -> None:
+    def _record_event(observed: _RequestProgress, event: Event | Token, after_s: float) -> None:
         match event:
             case Scheduled(decision, attempt):
                 observed.worker, observed.action = decision.worker_id, decision.action.name
@@ -220,12 +221,12 @@ async def run_measured(spec: RunSpec) -> tuple[RunRecord, Delays]:
     """Execute an experiment run on real local processes, and also return the measured RPC delays. Raises StartFailed or CannotRun."""
     with tempfile.TemporaryDirectory(prefix="roost-experiment-") as folder:
         async with cluster(spec, Path(folder)) as running, AsyncExitStack() as stack:
-            clients = [await stack.enter_async_context(RoostClient(targets)) for targets in rotations_of(running.targets)]
+            clients = [await stack.enter_async_context(TextClient(targets)) for targets in rotations_of(running.targets)]
             await asyncio.sleep(SETTLE_S)
             return await _execute(spec, running, clients)
 
 
-async def _execute(spec: RunSpec, running: Cluster, clients: list[RoostClient]) -> tuple[RunRecord, Delays]:
+async def _execute(spec: RunSpec, running: Cluster, clients: list[TextClient]) -> tuple[RunRecord, Delays]:
     clock = asyncio.get_running_loop().time
     began_at = clock()
     senders = LiveClients(clients, clock)
@@ -247,7 +248,7 @@ async def _execute(spec: RunSpec, running: Cluster, clients: list[RoostClient]) 
     return record, _delays(call_times_s, senders.round_trips_s)
 
 
-async def _scheduler_totals(clients: list[RoostClient]) -> dict[str, float]:
+async def _scheduler_totals(clients: list[TextClient]) -> dict[str, float]:
     """Fetch the coordinator's counts of routing decisions and of model cache hits.
 
     Workers overcount hits: a request that waited at the coordinator for its model to load looks like a hit to the worker.
@@ -268,7 +269,7 @@ def _delays(call_times_s: list[float], round_trips_s: list[float]) -> Delays:
 
 
 async def _sample(
-    client: RoostClient, samples: list[WorkerSample], call_times_s: list[float], clock: Callable[[], float], began_at: float
+    client: TextClient, samples: list[WorkerSample], call_times_s: list[float], clock: Callable[[], float], began_at: float
 ) -> None:
     """Sample the scheduler's view of each worker every SAMPLE_S seconds, and record the latency of those calls."""
     for number in itertools.count():

@@ -16,7 +16,6 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.redaction import without_secrets
-from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
 from roost.service.gguf.header import BadGguf, Header, read_header, read_shape, shards_of
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.matching import Owner
@@ -54,16 +53,13 @@ from roost.worker.engines.gguf.settings import (
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
 from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
-from roost.worker.engines.openai.dialects import Completions
-from roost.worker.engines.openai.listing import listed_model
+from roost.worker.engines.openai.listing import ListedModel, listed_model
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.openai.wire import ListedModel
 from roost.worker.engines.process.model_process import expected_load_s
 from roost.worker.engines.slots.calls import SlotCalls, lend_through_proc
 from roost.worker.engines.slots.exact_prompt import hooked_file_template
 from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots
-from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.engines.upstream.connections import authorization, new_client
 from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.server import ServerKind
@@ -120,9 +116,6 @@ class CommandEngine:
         if (preset := PRESETS.get(spec.preset or server_kind(spec))) is None:
             return expected_load_s(spec)
         return preset.start_s + self._context.weights_bytes(spec) / READ_BYTES_PER_S
-
-    def min_tokens(self, prompt: str) -> int:
-        return len(prompt) // MAX_CHARACTERS_PER_TOKEN
 
     async def supports_chat(self, spec: ModelSpec) -> bool:
         del spec
@@ -198,7 +191,6 @@ class CommandEngine:
         self._context.on_context(spec, listed.context_tokens)
         self._context.on_cache_kept(spec, bool(ready.cache_scope))
         fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={without_secrets(spec.source) or spec.name}"
-        dialect = Completions(server, fingerprint, CONTINUES_BY_OWNER.get(listed.owner, Continues.NOTHING))
         shares_cores = slots is not None and not slots.layout.is_on_gpu
         fixed_headers = tuple((name.lower(), value) for name, value in headers.items())
         pool = ConnectionPool(server.base_url, fixed_headers, shares_cores=shares_cores, socket_path=server.socket_path)
@@ -209,7 +201,7 @@ class CommandEngine:
             batched,
             replace(server, owner=listed.owner, kind=server_kind(spec), cache_scope=ready.cache_scope),
             client,
-            dialect,
+            fingerprint,
             slots=slot_pool,
             pool=pool,
             watch=watch,

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import Raw
 
-from roost.cluster.errors import InvalidField, NotServedHere
+from roost.cluster.errors import NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.hosted_tools import is_hosted_by_anthropic, is_hosted_by_openai, skipped_tools_warning
 from roost.relay.llama_fields import chat_fields, completion_fields
@@ -160,10 +160,7 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> Respo
         and route in (CHAT, COMPLETIONS)
         and request.choices > spec.max_parallel
     ):
-        if request.field("echo", bool):
-            why = "is exact, and so has one slot" if spec.is_exact else "has that many slots"
-            raise InvalidField("n", f"must be at most {spec.max_parallel} with echo, because {spec.name} {why}; send a request for each")
-        raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "call Generate for each")
+        raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "forward each choice")
     if kind is ServerKind.LLAMA_CPP:
         if route in (CHAT, MESSAGES):
             return (LlamaChatRelay if route is CHAT else LlamaMessagesRelay)(request)

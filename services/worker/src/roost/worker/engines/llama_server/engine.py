@@ -14,7 +14,6 @@ from roost.worker.engines.llama_server.model import LlamaServerModel
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import expected_load_s
 from roost.worker.engines.sizes import SizesExceedLimits
-from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 
 _NAMED_TEMPLATE: Final = "chatml"  # the only name that llama.cpp takes in place of a template
 _CHILD: Final = "roost.worker.engines.llama_server.child"
@@ -37,9 +36,6 @@ class LlamaServerEngine:
 
     def expected_load_s(self, spec: ModelSpec) -> float:
         return expected_load_s(spec)
-
-    def min_tokens(self, prompt: str) -> int:
-        return len(prompt) // MAX_CHARACTERS_PER_TOKEN
 
     async def check(self, spec: ModelSpec) -> None:
         """Raise ModelLoadFailed if llama.cpp is missing, or the model's file or template is unusable."""

@@ -16,8 +16,6 @@ from typing import Final
 import httpx
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.chat import Prompt
-from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NotServedHere, RoostError
 from roost.cluster.fingerprints import ADAPTER
 from roost.cluster.model_spec import AdapterFile
@@ -40,10 +38,8 @@ from roost.worker.engines.gguf.settings import (
     host_override,
     mtp_tokens_of,
 )
-from roost.worker.engines.interface import Events, Resume, Sampling
-from roost.worker.engines.openai.dialects import LlamaServer
+from roost.worker.engines.interface import Events, Resume
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.openai.wire import route_of
 from roost.worker.engines.process.frames import Message, get_int, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess
@@ -185,7 +181,7 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
         server = _server_at(get_str(ready, "address"), self._spec)
         self._client = _client_of(server, key, self._spec)
         can_chat = bool(self._spec.options.get("chat_template") or header.metadata.get(CHAT_TEMPLATE))
-        dialect = LlamaServer(server, get_str(ready, "fingerprint"), header.vocabulary, can_chat=can_chat)
+        fingerprint = get_str(ready, "fingerprint")
         headers = (("authorization", f"Bearer {key}"),)
         pool = ConnectionPool(server.root_url, headers, shares_cores=not _is_on_gpu(self._spec), socket_path=server.socket_path)
         if files := self._spec.adapter_files:
@@ -195,9 +191,9 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
             lend = partial(self._process.lend_file, Path(get_str(ready, "borrowed_path")))
             calls = SlotCalls(self._spec.name, folder, self._client, server.root_url, watch, lend)
             self._slots = ServerSlots(self._spec.replica_name, self._store, calls, _slot_layout(self._spec, header, draft_token_bytes))
-        cache_fingerprint = f"{dialect.fingerprint};speculative={MTP}" if mtp_tokens_of(self._spec) else dialect.fingerprint
+        cache_fingerprint = f"{fingerprint};speculative={MTP}" if mtp_tokens_of(self._spec) else fingerprint
         slots = None if self._slots is None else AdapterSlots(self._slots, cache_fingerprint, server.fields)
-        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool, watch=watch)
+        self._upstream = OpenAIModel(self._spec, server, self._client, fingerprint, can_chat=can_chat, slots=slots, pool=pool, watch=watch)
         self._upstream.set_owner(self)
         for index, file in enumerate(files):
             fields = adapter_fields(index)
@@ -225,27 +221,14 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
         self._loaded_adapters = {other: file for other, file in before.items() if other != name}
         return name in before
 
-    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> Events:
-        self._check_task(route_of(prompt))
-        return self._running().generate(prompt, sampling, resume)
-
-    def embed(self, embedding: Embedding, request_id: str) -> Events:
-        self._check_task(EMBEDDINGS)
-        return self._running().embed(embedding, request_id)
-
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         if self._adapter_models and request.route is MESSAGES:  # the catalogue may no longer list the adapters that this server has
             raise NotServedHere(f"llama.cpp cannot select a LoRA adapter on {MESSAGES.path}", f"forward to {CHAT.path}")
         self._check_task(request.route)
         return self._running().forward(request, request_id, resume)
 
-    async def mode_for(self, prompt: Input | UpstreamBody) -> bool | None:
-        if isinstance(prompt, UpstreamBody):
-            route = prompt.route
-        elif isinstance(prompt, Embedding):
-            route = EMBEDDINGS
-        else:
-            route = CHAT
+    async def mode_for(self, request: UpstreamBody) -> bool | None:
+        route = request.route
         if not self._embeds:
             must_switch = route is EMBEDDINGS
         elif route is INFILL:

@@ -3,23 +3,18 @@
 import json
 from collections.abc import Mapping
 from contextlib import aclosing, suppress
-from dataclasses import replace
 from typing import Any
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.chat import Prompt
-from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere, RoostError
 from roost.cluster.model_spec import AdapterFile
 from roost.relay.routes import CHAT, EMBEDDINGS, MESSAGES, RESPONSES
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
-from roost.worker.engines.interface import Events, Resume, Sampling, UnloadFailed
+from roost.worker.engines.interface import Events, Resume, UnloadFailed
 from roost.worker.engines.managed.control_api import ControlError
 from roost.worker.engines.managed.managed_server import ServerModelRef
 from roost.worker.engines.managed.ollama_context import may_overflow, probe_for
-from roost.worker.engines.openai.embedding import embedding_body
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.openai.wire import request_body, route_of
 from roost.worker.engines.upstream.client import ServerOwner
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.wrapped_model import WrappedModel
@@ -60,25 +55,6 @@ class ManagedModel(WrappedModel, ServesAdapters, ServerOwner):
             self._adapters = {known: file for known, file in self._adapters.items() if known != name}
             self._upstream.drop_adapter(client)
         return client is not None
-
-    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> Events:
-        return (self._generate_guarded if self._guarded_context and prompt else super().generate)(prompt, sampling, resume)
-
-    async def _generate_guarded(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> Events:
-        body = json.dumps(request_body(self._ref.model, prompt, sampling), ensure_ascii=False).encode(errors="replace")
-        output_limit = await self._output_limit(route_of(prompt).path, body, sampling.max_tokens)
-        if output_limit and output_limit < sampling.max_tokens:
-            sampling = replace(sampling, max_tokens=output_limit, max_tokens_is_explicit=True)
-        async with aclosing(super().generate(prompt, sampling, resume)) as events:
-            async for event in events:
-                yield event
-
-    async def embed(self, embedding: Embedding, request_id: str) -> Events:
-        if self._guarded_context:
-            await self._output_limit(EMBEDDINGS.path, json.dumps(embedding_body(self._ref.model, embedding)).encode(), 0)
-        async with aclosing(super().embed(embedding, request_id)) as events:
-            async for event in events:
-                yield event
 
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         return (self._forward_guarded if self._guarded_context else super().forward)(request, request_id, resume)

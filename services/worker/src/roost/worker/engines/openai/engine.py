@@ -9,15 +9,12 @@ from contextlib import suppress
 from dataclasses import replace
 
 from roost.cluster.catalogue import ModelSpec
-from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.engines.context import NO_NODE_ID, EngineContext, MemoryUse
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.managed_model import ManagedModel
 from roost.worker.engines.managed.managed_server import ManagedServers, endpoints_of
-from roost.worker.engines.openai.dialects import Completions
 from roost.worker.engines.openai.listing import listed_model
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.engines.upstream.connections import open_client, open_pool
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
@@ -50,9 +47,6 @@ class OpenAIEngine:
         del spec
         return 0.0
 
-    def min_tokens(self, prompt: str) -> int:
-        return len(prompt) // MAX_CHARACTERS_PER_TOKEN
-
     async def supports_chat(self, spec: ModelSpec) -> bool:
         del spec
         return True
@@ -83,9 +77,8 @@ class OpenAIEngine:
         try:
             listed = await listed_model(spec, server, client)
             pool = await open_pool(spec, self._environment)
-            dialect = Completions(server, continues=CONTINUES_BY_OWNER.get(listed.owner, Continues.NOTHING))
             watch = ServerWatch(server, client, TtftLimit())
-            upstream = OpenAIModel(spec, replace(server, owner=listed.owner), client, dialect, pool=pool, watch=watch)
+            upstream = OpenAIModel(spec, replace(server, owner=listed.owner), client, pool=pool, watch=watch)
             model: OpenAIModel | ManagedModel = upstream
             if endpoints is None:
                 self._on_context(spec, listed.context_tokens)

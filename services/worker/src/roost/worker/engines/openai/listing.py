@@ -1,18 +1,52 @@
 """Check that an OpenAI-compatible server responds and lists a model."""
 
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Final
 
 import httpx
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
-from roost.worker.engines.openai.wire import ListedModel, listed_models
+from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.worker.engines.upstream.connections import error_message_of, open_response, read_text
 from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_status, is_html
 from roost.worker.engines.upstream.server import Server
 from roost.worker.timeouts import scaled_timeout
 
 MAX_LISTING_BYTES: Final = 4 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class ListedModel:
+    """An entry of a server's model list: its `owned_by`, and its context length (0 if not given)."""
+
+    owner: str = ""
+    context_tokens: int = 0
+
+
+def listed_models(text: str) -> dict[str, ListedModel]:
+    """Map each name in a /models response, including llama.cpp's aliases, to its entry. Empty if the text is not a model list."""
+    try:
+        listing = json.loads(text)
+    except ValueError, RecursionError:
+        return {}
+    models = listing.get("data") if isinstance(listing, dict) else None
+    named = [model for model in models if isinstance(model, dict) and model.get("id")] if isinstance(models, list) else []
+    listed: dict[str, ListedModel] = {}
+    for model in named:
+        aliases = model.get("aliases")
+        names = [model["id"], *(aliases if isinstance(aliases, list) else ())]
+        listed.update(dict.fromkeys(map(str, names), ListedModel(str(model.get("owned_by", "")), _context_tokens(model))))
+    return listed
+
+
+def _context_tokens(model: Mapping[str, object]) -> int:
+    """Return vLLM's `max_model_len` or llama.cpp's `meta.n_ctx`, or 0. `meta.n_ctx_train` is not the server's limit."""
+    meta = model.get("meta")
+    tokens = model.get("max_model_len") or (meta.get("n_ctx") if isinstance(meta, dict) else None)
+    return tokens if type(tokens) is int and 0 < tokens <= MAX_CONTEXT_TOKENS else 0
 
 
 async def listed_model(spec: ModelSpec, server: Server, client: httpx.AsyncClient) -> ListedModel:

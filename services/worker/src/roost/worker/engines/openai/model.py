@@ -6,13 +6,11 @@ from dataclasses import replace
 import httpx
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.chat import Prompt
-from roost.cluster.embedding import Embedding
+from roost.cluster.fingerprints import ADAPTER, WEIGHTS
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
+from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.engines.forward.forwarder import Forwarder
-from roost.worker.engines.interface import Events, Resume, Sampling, ServerLoad
-from roost.worker.engines.openai.dialects import Completions, Dialect, WithAdapter
-from roost.worker.engines.openai.generator import Generator
+from roost.worker.engines.interface import Events, Resume, ServerLoad
 from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_metrics, server_load_in
 from roost.worker.engines.server_request import ServerTraits
 from roost.worker.engines.upstream.client import ServerOwner, UpstreamClient
@@ -37,8 +35,9 @@ class OpenAIModel:
         spec: ModelSpec,
         server: Server,
         client: httpx.AsyncClient,
-        dialect: Dialect | None = None,
+        fingerprint: str = "",
         *,
+        can_chat: bool = True,
         slots: SlotPool | None = None,
         pool: ConnectionPool | None = None,
         watch: ServerWatch | None = None,
@@ -46,7 +45,6 @@ class OpenAIModel:
     ) -> None:
         self._spec = spec
         self._client = client
-        self._dialect = dialect = dialect or Completions(server)
         self._pool = pool
         self._adapters: set[OpenAIModel] = set()
         self.watch = watch or ServerWatch(server, client)
@@ -57,9 +55,10 @@ class OpenAIModel:
             unmanaged_cache = UnmanagedCache(is_new=spec.engine in (COMMAND, LLAMA_SERVER))
         self._unmanaged_cache = unmanaged_cache
         tools = ToolSupport(spec, self._upstream, self._kind)
-        traits = ServerTraits(dialect.fingerprint, dialect.continues, tools, slots, dialect.can_chat, self._kind, unmanaged_cache)
-        self._forwarder = Forwarder(spec, self._upstream, traits)
-        self._generator = Generator(spec, self._upstream, traits, dialect)
+        fingerprint = fingerprint or f"engine=openai;{WEIGHTS}={server.model}"
+        continues = Continues.BOTH if spec.engine == LLAMA_SERVER else CONTINUES_BY_OWNER.get(server.owner, Continues.NOTHING)
+        self._traits = ServerTraits(fingerprint, continues, tools, slots, can_chat, self._kind, unmanaged_cache)
+        self._forwarder = Forwarder(spec, self._upstream, self._traits)
 
     @property
     def is_open(self) -> bool:
@@ -84,9 +83,17 @@ class OpenAIModel:
         server = replace(base, model=str(fields.get("model", base.model)), fields=fields)
         if base.cache_scope:
             server = replace(server, cache_scope=f"{base.cache_scope} {digest} {scope}")
-        dialect = WithAdapter(self._dialect, digest)
+        fingerprint = f"{self.fingerprint};{ADAPTER}={digest}"
         adapter = OpenAIModel(
-            self._spec, server, self._client, dialect, slots=slots, pool=self._pool, watch=self.watch, unmanaged_cache=self._unmanaged_cache
+            self._spec,
+            server,
+            self._client,
+            fingerprint,
+            can_chat=self._traits.can_chat,
+            slots=slots,
+            pool=self._pool,
+            watch=self.watch,
+            unmanaged_cache=self._unmanaged_cache,
         )
         adapter.set_owner(self._upstream.owner)
         self._adapters.add(adapter)
@@ -103,16 +110,10 @@ class OpenAIModel:
 
     @property
     def fingerprint(self) -> str:
-        return self._dialect.fingerprint
+        return self._traits.fingerprint
 
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         return self._forwarder.forward(request, request_id, resume)
-
-    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> Events:
-        return self._generator.generate(prompt, sampling, resume)
-
-    def embed(self, embedding: Embedding, request_id: str) -> Events:
-        return self._generator.embed(embedding, request_id)
 
     async def cache_tokens(self) -> int | None:
         metrics = await self._metrics()

@@ -8,7 +8,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
-from roost.cluster.fingerprints import WEIGHTS
+from roost.cluster.fingerprints import WEIGHTS, describe_mismatch
 from roost.worker.core.published_speeds import SimulatedSpeed, estimated_tokens, speed_of
 from roost.worker.engines.cancel_scope import CancelScope, ScopeCancelled
 from roost.worker.engines.context import EngineContext
@@ -23,7 +23,6 @@ from roost.worker.engines.interface import (
     Resume,
     Sampling,
 )
-from roost.worker.engines.replay import TokenReplay, choose_replay, too_slow_reason
 from roost.worker.engines.text import TokenEmitter
 
 MARK: Final = "[simulated]"
@@ -40,7 +39,7 @@ _MARGIN_S: Final = 60.0  # a sleep that overruns by this much means that the eve
 class SimulatedText:
     """An endless token stream in which each token is a hash of the model, seed, sampling parameters and all preceding text.
 
-    It can therefore be resumed exactly from either the ids or the text.
+    It can therefore be resumed exactly from its text.
     """
 
     def __init__(self, model: str, seed: int, prompt: str, sampling: Sampling) -> None:
@@ -56,23 +55,14 @@ class SimulatedText:
     def next_token(self) -> GeneratedToken:
         """Generate the next token."""
         number = int.from_bytes(self._digest.digest()[:8], "big") % _WORDS
-        return self.append(number + 1 if self._is_marked else MARK_ID)
-
-    def append(self, token_id: int) -> GeneratedToken:
-        """Add the token with this id to the fake output so far, and return the token. Raises ValueError for an unknown id."""
-        text = text_of_id(token_id)
-        self._digest.update(text.encode())
+        token = GeneratedToken(number + 1, _word(number)) if self._is_marked else GeneratedToken(MARK_ID, f" {MARK}")
+        self._digest.update(token.text.encode())
         self._is_marked = True
-        return GeneratedToken(token_id, text)
+        return token
 
 
-def text_of_id(token_id: int) -> str:
-    """Return a token's text. Raises ValueError for an unknown id."""
-    if not 0 <= token_id <= _WORDS:
-        raise ValueError(f"{token_id} is not a token of a simulated model")
-    if token_id == MARK_ID:
-        return f" {MARK}"
-    first, second = divmod(token_id - 1, len(_SYLLABLES))
+def _word(number: int) -> str:
+    first, second = divmod(number, len(_SYLLABLES))
     return f" {_SYLLABLES[first]}{_SYLLABLES[second]}"
 
 
@@ -126,21 +116,26 @@ class SimulatedModel:
             prompt.refuse_all_but_text("simulated")
             prompt = "".join(f"{message.role}: {message.content}\n" for message in prompt.messages)
         prompt_tokens = self._checked_length(prompt)
-        replay = choose_replay(resume, self.fingerprint, is_seeded=sampling.prefers_rerun)
-        text = SimulatedText(self._spec.name, self._seed, prompt + replay.text, sampling)
+        earlier = resume or Resume(0, fingerprint=self.fingerprint)
+        text = SimulatedText(self._spec.name, self._seed, prompt + earlier.text, sampling)
         emitter = TokenEmitter(sampling.stop)
-        if resume is not None:
-            _replay_output(text, replay, emitter)
+        if earlier.text:
+            emitter.push_replayed(GeneratedToken(-1, earlier.text))
         self._running += 1
         timer = _StepTimer(self._spec.name, self._cancel_scope)
-        state = () if resume is None or resume.state is None else resume.state.take(self.fingerprint)
-        has_kv_cache = bool(replay.ids) and b"".join(state) == _KV_CACHE
+        state = () if earlier.state is None else earlier.state.take(self.fingerprint)
+        has_kv_cache = b"".join(state) == _KV_CACHE
         export_requests: list[int] = []
         try:
-            because = await self._prefill(prompt_tokens, replay, timer, has_kv_cache=has_kv_cache)
+            context_tokens = prompt_tokens + earlier.first_index
+            if has_kv_cache:
+                await timer.sleep(self._speed.kv_transfer_s(context_tokens))
+            else:
+                await timer.sleep(self._speed.prefill_s(context_tokens, self._running))
+            because = describe_mismatch(earlier.fingerprint, self.fingerprint)
             yield PrefillDone(prompt_tokens, because, has_kv_cache, export_requests.append)
             most = min(sampling.max_tokens, self._spec.context_tokens - prompt_tokens)
-            for _ in range(0 if resume is None else resume.first_index, 0 if emitter.is_stopped else most):
+            for _ in range(earlier.first_index, 0 if emitter.is_stopped else most):
                 if export_requests:
                     yield Exported(KvCache(self.fingerprint, (_KV_CACHE,)))
                     return
@@ -154,25 +149,6 @@ class SimulatedModel:
             yield Finished(FinishReason.STOP if emitter.is_stopped else FinishReason.LENGTH)
         finally:
             self._running -= 1
-
-    async def _prefill(self, prompt_tokens: int, replay: TokenReplay, timer: _StepTimer, *, has_kv_cache: bool) -> str:
-        """Sleep for as long as a real prefill or KV cache transfer would take.
-
-        If the request has failed over and its output may now differ from an uninterrupted run, return the reason. Otherwise return "".
-        """
-        if has_kv_cache:
-            await timer.sleep(self._speed.kv_transfer_s(prompt_tokens + len(replay.ids)))
-            return replay.approximate_because
-        await timer.sleep(self._speed.prefill_s(prompt_tokens, self._running))
-        tokens = len(replay.ids) or (estimated_tokens(replay.text) if replay.text else 0)
-        if not tokens:
-            return replay.approximate_because
-        exactly_s = tokens * self._speed.decode_s(self._running)
-        if replay.exactly_within_s > 0 and exactly_s <= replay.exactly_within_s:
-            await timer.sleep(exactly_s)
-            return replay.approximate_because
-        await timer.sleep(self._speed.prefill_s(tokens, self._running) - self._speed.prefill_s(0, self._running))
-        return replay.approximate_because or too_slow_reason(tokens, exactly_s)
 
     def _checked_length(self, prompt: str) -> int:
         if not prompt:
@@ -195,17 +171,6 @@ class SimulatedModel:
 
     def __repr__(self) -> str:
         return f"<SimulatedModel {self._spec.name}, {self._running}/{self.max_parallel} running{'' if self.is_open else ', closed'}>"
-
-
-def _replay_output(text: SimulatedText, replay: TokenReplay, emitter: TokenEmitter) -> None:
-    """Restore a simulated generation's state after a failover, from its earlier output. Raises InvalidField for an unknown token id."""
-    if replay.text:
-        emitter.push_replayed(GeneratedToken(-1, replay.text))
-    for at, token_id in enumerate(replay.ids):
-        try:
-            emitter.push_replayed(text.append(token_id))
-        except ValueError as error:
-            raise InvalidField(f"generated.ids[{at}]", str(error)) from None
 
 
 class SimulatedEngine:

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Raw
 
 from roost.cluster.errors import InvalidField, NotServedHere
-from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec
+from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec, may_have_http_server
 from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, NO_SETTINGS, SAMPLING_FIELDS, RequestSettings
 from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of
 from roost.relay.media import with_short_media
@@ -38,7 +38,7 @@ from roost.relay.routes import (
     Task,
     route_for,
 )
-from roost.relay.stream_rules import RANDOM_SEEDS, continues_at_stop_strings, prefers_rerun
+from roost.relay.stream_rules import RANDOM_SEEDS, continues_at_stop_strings, has_long_stop, prefers_rerun
 from roost.worker.engines.upstream.continuation import begun_message, continue_chat, continue_prompt
 from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
@@ -78,7 +78,8 @@ class UpstreamBody:
         settings = spec.request_for(client_model)
         if settings and request.path in TRANSLATED_PATHS:
             raise NotServedHere(f"the request settings of {client_model} are those of a chat", f"forward to {CHAT.path}")
-        self.http = request if not settings or _allows_continuing(settings, spec) else replace(request, can_continue=False)
+        self.http = request
+        self.spec = spec
         self.origin = origin
         self.generation_id = generation_id
         self.is_retry = attempt > 1
@@ -94,24 +95,30 @@ class UpstreamBody:
             if self._form_model is None:
                 raise InvalidField("model", "is required")
         elif route.model_in is ModelIn.JSON:
-            fields = split_object(request.body)
-            self.is_count = route is TOKENIZE and COUNTED_REQUEST in fields
-            self._fields = fields = split_object(bytes(fields[COUNTED_REQUEST])) if self.is_count else fields
-            _check_reserved(fields)
-            _check_stream(fields)
-            _standardize(fields, spec, route, settings)
-            if settings and (self.is_count or route not in (TOKENIZE, DETOKENIZE)):
-                _apply_settings(fields, settings, route)
-                _standardize(fields, spec, route, NO_SETTINGS)  # the settings may use other names too
-            if route.max_tokens_fields:
-                self._apply_limits(spec)
-            # llama.cpp would return no tokens for "prompt".
-            if route is TOKENIZE and spec.engine == LLAMA_SERVER and not (self.is_count or "content" in fields):
-                if "prompt" not in fields:
-                    raise InvalidField("prompt", "is required; to count a chat's tokens, use /v1/messages/count_tokens")
-                fields["content"] = fields["prompt"]
+            self._read_json(settings)
+        if request.can_continue and not _allows_continuing(self._fields, settings, spec):
+            self.http = replace(request, can_continue=False)
         self.prefers_rerun = route.task is Task.GENERATE and prefers_rerun(self.given, spec)
         self._make_repeatable(spec)
+
+    def _read_json(self, settings: RequestSettings) -> None:
+        request, route, spec = self.http, self.route, self.spec
+        fields = split_object(request.body)
+        self.is_count = route is TOKENIZE and COUNTED_REQUEST in fields
+        self._fields = fields = split_object(bytes(fields[COUNTED_REQUEST])) if self.is_count else fields
+        _check_reserved(fields)
+        _check_stream(fields)
+        _standardize(fields, spec, route, settings)
+        if settings and (self.is_count or route not in (TOKENIZE, DETOKENIZE)):
+            _apply_settings(fields, settings, route)
+            _standardize(fields, spec, route, NO_SETTINGS)  # the settings may use other names too
+        if route.max_tokens_fields and may_have_http_server(spec.engine):  # any other engine gets its limit as an argument
+            self._apply_limits(spec)
+        # llama.cpp would return no tokens for "prompt".
+        if route is TOKENIZE and spec.engine == LLAMA_SERVER and not (self.is_count or "content" in fields):
+            if "prompt" not in fields:
+                raise InvalidField("prompt", "is required; to count a chat's tokens, use /v1/messages/count_tokens")
+            fields["content"] = fields["prompt"]
 
     def _make_repeatable(self, spec: ModelSpec) -> None:
         """Have each attempt on an exact model draw the same random numbers, and use no cached prompt, which is rounded differently."""
@@ -120,9 +127,18 @@ class UpstreamBody:
         if self.route is MESSAGES:
             raise NotServedHere(f"llama.cpp cannot avoid its cache on {MESSAGES.path}", f"forward to {CHAT.path}")
         self._fields["cache_prompt"] = raw(False)
-        # With one seed, equal prompts would get equal choices.
-        if self.generation_id and self.given("seed") in RANDOM_SEEDS and not self._is_batch:
+        if not self.generation_id or self.given("seed") not in RANDOM_SEEDS:
+            return
+        if not self._is_batch:
             self._fields["seed"] = raw(zlib.crc32(self.generation_id) >> 1)
+        elif self.http.is_stream and self.route is COMPLETIONS:  # with one seed, equal prompts would get equal choices
+            raise NotServedHere(f"{spec.name} needs a seed for each prompt of a stream", "forward each choice")
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether a rerun should give the same response: by the request's own settings, or by the seed of an exact model."""
+        has_exact_seed = self.spec.is_exact and self.route.task is Task.GENERATE and self.given("seed") not in RANDOM_SEEDS
+        return self.http.is_deterministic or has_exact_seed
 
     def _apply_limits(self, spec: ModelSpec) -> None:
         """Apply the model's configured default and maximum for output tokens. Ignore a maximum that is at least the context length."""
@@ -132,7 +148,7 @@ class UpstreamBody:
         if self.route in (COMPLETIONS, LLAMA_COMPLETION) and spec.engine == LLAMA_SERVER:  # an infill would make space for it
             default = spec.default_max_tokens or min(COMPLETION_TOKENS, spec.max_tokens)
         if self.http.has_generate_defaults:
-            default = spec.tokens_unless_told(is_chat=False)
+            default = spec.tokens_unless_told(is_chat=False) if self.route is COMPLETIONS else default
             _disable_unset_filters(fields, spec)
         most = limit or (MAX_CONTEXT_TOKENS if spec.engine == LLAMA_SERVER else 0)  # llama.cpp has 32 bits for it
         for name in names:
@@ -260,9 +276,11 @@ class UpstreamBody:
                 fields[name] = raw(max(1, bound - tokens))
 
 
-def _allows_continuing(settings: RequestSettings, spec: ModelSpec) -> bool:
-    """Return whether the settings leave the form of the output alone, so that another worker can continue it from its text."""
-    return all(name in SAMPLING_FIELDS or (name == "stop" and continues_at_stop_strings(spec.engine)) for name in settings.fields)
+def _allows_continuing(fields: Fields, settings: RequestSettings, spec: ModelSpec) -> bool:
+    """Return whether the stop strings and the model's settings let another worker continue the output from its text."""
+    if has_long_stop(fields) and not continues_at_stop_strings(spec.engine):
+        return False
+    return all(name in SAMPLING_FIELDS or name == "stop" for name in settings.fields)
 
 
 def _standardize(fields: Fields, spec: ModelSpec, route: Route, settings: RequestSettings) -> None:

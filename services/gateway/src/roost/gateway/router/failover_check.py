@@ -12,13 +12,13 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from roost.client.results import Decision
-from roost.client.transport.schedule_stream import PendingSchedule
 from roost.client.transport.targets import Target
 from roost.client.transport.worker_channels import WorkerChannels
 from roost.flow.config import MIN_SILENCE_S, SILENCE_S
 from roost.flow.events import Decided, Unreachable
 from roost.flow.flow import Flow
 from roost.flow.schedulers import SchedulerRound
+from roost.gateway.router.schedule_stream import PendingSchedule
 
 RECHECK_S: Final = 1.0
 

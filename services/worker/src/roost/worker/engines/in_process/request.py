@@ -1,23 +1,23 @@
-"""Parse an OpenAI request into arguments for a worker's gRPC `Generate` method. No IO.
+"""Parse an OpenAI request into the arguments of `Generating.generate`. No IO.
 
 If an unsupported field would affect the output, the request is rejected with an error that names the field.
 """
 
 import json
+import secrets
 import sys
+import zlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
-from roost.client import ResumePolicy
-from roost.client.requests import GenerateOptions
 from roost.cluster.chat import Chat, ChatMessage, Prompt, check_messages
-from roost.cluster.embedding import Embedding, Input
-from roost.cluster.errors import InvalidField
+from roost.cluster.errors import InvalidField, NotServedHere
+from roost.cluster.limits import MAX_PROMPT_BYTES
 from roost.cluster.names import nearest_names
 from roost.relay.json_fields import repaired
-from roost.relay.output_fields import standard_fields
-from roost.relay.routes import CHAT, COMPLETIONS, Route
+from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS
+from roost.worker.engines.interface import NO_EMBEDDINGS, Sampling
+from roost.worker.engines.upstream.request_body import UpstreamBody
 
 Body = Mapping[str, object]
 
@@ -35,7 +35,7 @@ _INACTIVE: Final = frozenset(
         "mirostat_tau", "xtc_threshold",
     }
 )  # fmt: skip
-# Passed on unchanged as chat options. An older worker's `openai` engine sends them to its server; other engines check them.
+# Passed on unchanged as chat options. The engine checks them.
 _CHAT_OPTIONS: Final = frozenset(
     {
         "chat_template_kwargs", "enable_thinking", "function_call", "functions", "guided_choice", "guided_grammar", "guided_json",
@@ -95,122 +95,71 @@ _PARSED: Final = frozenset(
         "top_logprobs", "top_p", "user",
     }
 )  # fmt: skip
-# As in a forwarded request, a GGUF file or llama.cpp supplies these if the request does not.
-INHERITED_SAMPLING: Final = ("min_p", "mirostat", "repeat_penalty", "samplers", "temperature", "top_k", "top_p", "xtc_probability")
-_EMBEDDING_FIELDS: Final = frozenset({"dimensions", "encoding_format", "input", "model", "priority", "user"})
-_ENCODINGS: Final = ("float", "base64")
-_UNSET: Final = -1  # no limit or no seed, as in llama.cpp, vLLM and LM Studio
-MAX_CHOICES: Final = 128  # OpenAI's limit for n
 _KNOWN: Final = _PARSED | _IGNORED | _INACTIVE | _CHAT_OPTIONS | _FIXED.keys()
+_UNSET: Final = -1  # no limit or no seed, as in llama.cpp, vLLM and LM Studio
+MAX_STOPS: Final = 8
+MAX_STOP_CHARACTERS: Final = 64
 
 
-@dataclass(frozen=True, slots=True)
-class BuiltinRequest:
-    """A validated OpenAI request, to run through the `Worker.Generate` RPC. Each prompt gets `n` consecutive choices in the response.
+class EngineCall(NamedTuple):
+    """A validated request for one choice. `includes_usage`: its stream ends with the token counts."""
 
-    `options` are keyword arguments of `RoostClient.generate`. `is_base64` asks for base64-encoded embeddings.
-    """
-
-    model: str
-    prompts: tuple[Input, ...]
-    options: GenerateOptions
-    n: int = 1
-    is_stream: bool = False
-    include_usage: bool = False
-    user: str = ""
-    is_base64: bool = False
-
-    @property
-    def prompt(self) -> Input:
-        """The request's first prompt. All prompts of a request have the same type: text, chat or embedding input."""
-        return self.prompts[0]
-
-    @property
-    def choices(self) -> int:
-        """The number of choices in the response."""
-        return len(self.prompts) * self.n
+    prompt: Prompt
+    sampling: Sampling
+    includes_usage: bool
 
 
-def read_body(text: bytes) -> Body:
-    """Parse a JSON object and drop its null fields, which clients send for unset ones. Raises InvalidField."""
+def read_call(request: UpstreamBody, request_id: str = "") -> EngineCall:
+    """Parse a chat or completion. Raises InvalidField, or NotServedHere if the gateway must send it in another form."""
+    if request.route is EMBEDDINGS:
+        raise InvalidField("input", NO_EMBEDDINGS)
+    if request.route not in (CHAT, COMPLETIONS):
+        raise NotServedHere(f"the {request.spec.engine} engine has no HTTP server", f"forward to {CHAT.path} or {COMPLETIONS.path}")
+    body = _read_body(request.encode(request.client_model, {}))
+    _check_names(body)
+    prompts = [_chat(body)] if request.route is CHAT else _prompts(body)
+    if (choices := _integer(body, "n", default=1)) < 1:
+        raise InvalidField("n", f"must be 1 or more (got {choices})")
+    if choices * len(prompts) > 1:
+        raise NotServedHere(f"the {request.spec.engine} engine generates one choice at a time", "forward each choice")
+    stream_options = body.get("stream_options", {})
+    if not isinstance(stream_options, dict):
+        raise InvalidField("stream_options", "must be an object")
+    return EngineCall(prompts[0], _sampling(body, request, request_id), _flag(stream_options, "include_usage"))
+
+
+def _read_body(text: bytes) -> Body:
+    """Parse a JSON object and drop its null fields, which clients send for unset ones."""
     try:
         body = json.loads(repaired(text) if b"\\ud" in text or b"\\uD" in text else text)
     except (ValueError, RecursionError) as error:
         raise InvalidField("body", f"is not JSON: {error}") from None
-    if not isinstance(body, dict):
-        raise InvalidField("body", "must be a JSON object")
     return {name: value for name, value in body.items() if value is not None}
 
 
-def read_completion(body: Body) -> BuiltinRequest:
-    """Parse a request to /v1/completions. Raises InvalidField."""
-    body = _standardized(body, COMPLETIONS)
-    _check_names(body)
+def _prompts(body: Body) -> list[Prompt]:
     for name in sorted(_CHAT_OPTIONS & body.keys()):
         if body[name] not in (*_NEUTRAL.get(name, ()), {}, []):
             raise InvalidField(name, "is not supported for completions; use /v1/chat/completions")
-    prompt = body.get("prompt")
-    listed = prompt if isinstance(prompt, list) else [prompt]
+    given = body.get("prompt")
+    listed = given if isinstance(given, list) else [given]
     prompts = [one for one in listed if isinstance(one, str)]
-    if not prompts or (isinstance(prompt, list) and len(prompts) < len(prompt)):
+    if not prompts or len(prompts) < len(listed):
         raise InvalidField("prompt", "must be a string or a list of strings; this engine does not accept token ids")
-    return _generation_request(body, *prompts)
+    for prompt in prompts:
+        if not prompt:
+            raise InvalidField("prompt", "is empty; give the text to continue")
+        if (size_bytes := len(prompt.encode("utf-8", "replace"))) > MAX_PROMPT_BYTES:
+            raise InvalidField("prompt", f"has {size_bytes} bytes; at most {MAX_PROMPT_BYTES} (8 MiB) are allowed")
+    return [*prompts]
 
 
-def read_chat(body: Body) -> BuiltinRequest:
-    """Parse a request to /v1/chat/completions. Raises InvalidField."""
-    body = _standardized(body, CHAT)
-    _check_names(body)
+def _chat(body: Body) -> Prompt:
     messages = body.get("messages")
     if not isinstance(messages, list) or not messages:
         raise InvalidField("messages", 'must be a list of messages, such as [{"role": "user", "content": "Hello"}]')
     check_messages(len(messages))
-    return _generation_request(body, Chat(tuple(_message(index, message) for index, message in enumerate(messages)), _chat_options(body)))
-
-
-def read_embedding(body: Body) -> BuiltinRequest:
-    """Parse a request to /v1/embeddings. Raises InvalidField."""
-    for name in body.keys() - _EMBEDDING_FIELDS:
-        raise InvalidField(name, f"is not an embeddings parameter of this engine; use {', '.join(sorted(_EMBEDDING_FIELDS))}")
-    given, encoding = body.get("input"), body.get("encoding_format", "float")
-    listed: list[object] = given if isinstance(given, list) else [given]
-    inputs = tuple(text for text in listed if isinstance(text, str))
-    if len(inputs) < len(listed):
-        advice = "in LangChain, set check_embedding_ctx_length=False"
-        raise InvalidField("input", f"must be a string or a list of strings; this engine does not accept token ids ({advice})")
-    if encoding not in _ENCODINGS:
-        raise InvalidField("encoding_format", f"must be {' or '.join(_ENCODINGS)} (got {json.dumps(encoding)[:80]})")
-    return BuiltinRequest(
-        model=_string(body, "model"),
-        prompts=(Embedding(inputs, _integer(body, "dimensions")),),
-        options=GenerateOptions(priority=_integer(body, "priority"), resume=ResumePolicy.NEVER),  # there is no partial output to resume
-        user=str(body.get("user", ""))[:128],
-        is_base64=encoding == "base64",
-    )
-
-
-def _generation_request(body: Body, *prompts: Prompt) -> BuiltinRequest:
-    n = _integer(body, "n") if "n" in body else 1
-    if not 1 <= n * len(prompts) <= MAX_CHOICES or n < 1:
-        got = f"got {n}" if len(prompts) == 1 else f"got {n} for each of {len(prompts)} prompts"
-        raise InvalidField("n", f"must be 1 or more, and a response has at most {MAX_CHOICES} choices ({got})")
-    stream_options = body.get("stream_options", {})
-    if not isinstance(stream_options, dict):
-        raise InvalidField("stream_options", "must be an object")
-    return BuiltinRequest(
-        model=_string(body, "model"),
-        prompts=prompts,
-        n=n,
-        options=_options(body),
-        is_stream=_flag(body, "stream"),
-        include_usage=_flag(stream_options, "include_usage"),
-        user=str(body.get("user", ""))[:128],
-    )
-
-
-def _standardized(body: Body, route: Route) -> Body:
-    changed = {**body, **standard_fields(route, body.keys(), body.get)}
-    return {name: value for name, value in changed.items() if value is not None}
+    return Chat(tuple(_message(index, message) for index, message in enumerate(messages)), _chat_options(body))
 
 
 def _check_names(body: Body) -> None:
@@ -224,27 +173,48 @@ def _check_names(body: Body) -> None:
             raise InvalidField(name, f"is not a parameter of this engine{hint}")
 
 
-def _options(body: Body) -> GenerateOptions:
-    """Return the sampling options, with OpenAI's defaults for an engine that has none of its own."""
-    options = GenerateOptions(temperature=_number(body, "temperature", 1.0), top_p=_number(body, "top_p", 1.0), stop=_stops(body))
-    options["max_tokens"] = _token_limit(body, "max_completion_tokens") or _token_limit(body, "max_tokens")
-    options["top_k"] = _limit(body, "top_k")
-    options["priority"] = _integer(body, "priority")
-    options["presence_penalty"] = _number(body, "presence_penalty", 0.0)
-    options["frequency_penalty"] = _number(body, "frequency_penalty", 0.0)
-    options["repeat_penalty"] = _number(body, "repeat_penalty", 0.0) or _number(body, "repetition_penalty", 0.0)
-    seed = _integer(body, "seed") if "seed" in body else _UNSET
-    if seed != _UNSET:
-        options["seed"] = seed % 2**32  # OpenAI's seed is a signed 64-bit integer
-    options["logprobs"] = _logprobs(body)
-    stated = {"repeat_penalty" if name == "repetition_penalty" else name for name in body}
-    options["inherited_sampling"] = [name for name in INHERITED_SAMPLING if name not in stated]
-    return options
+def _sampling(body: Body, request: UpstreamBody, request_id: str) -> Sampling:
+    """Return the sampling settings, with OpenAI's defaults."""
+    spec, is_chat = request.spec, request.route is CHAT
+    max_tokens = _token_limit(body, "max_completion_tokens") or _token_limit(body, "max_tokens")
+    temperature = _in_range("temperature", _number(body, "temperature", 1.0), 0, 2)
+    repeat_penalty = _number(body, "repeat_penalty", 0.0) or _number(body, "repetition_penalty", 0.0)
+    return Sampling(
+        min(max_tokens, spec.max_tokens) or spec.tokens_unless_told(is_chat=is_chat),
+        request_id,
+        max_tokens_is_explicit=max_tokens > 0 or not is_chat,
+        origin=request.origin,
+        prefers_rerun=request.prefers_rerun,
+        temperature=temperature,
+        top_p=_in_range("top_p", _number(body, "top_p", 1.0), 0, 1) or 1.0,
+        top_k=_in_range("top_k", _limit(body, "top_k"), 0, 1000),
+        seed=_seed(body, request.generation_id, is_sampled=temperature > 0),
+        stop=_stops(body),
+        presence_penalty=_in_range("presence_penalty", _number(body, "presence_penalty", 0.0), -2, 2),
+        frequency_penalty=_in_range("frequency_penalty", _number(body, "frequency_penalty", 0.0), -2, 2),
+        repeat_penalty=_in_range("repeat_penalty", repeat_penalty, 0, 2) or 1.0,
+        logprobs=None if (logprobs := _logprobs(body)) is None else _in_range("logprobs", logprobs, 0, 20),
+    )
+
+
+def _in_range[N: (int, float)](name: str, number: N, low: int, high: int) -> N:
+    if not low <= number <= high:
+        raise InvalidField(name, f"must be {low} to {high} (got {number!s:.80})")
+    return number
+
+
+def _seed(body: Body, generation_id: bytes, *, is_sampled: bool) -> int | None:
+    """Return the request's seed, or else one that all its attempts share, so that a failover does not change the text."""
+    if (seed := _integer(body, "seed", default=_UNSET)) != _UNSET:
+        return seed % 2**32  # OpenAI's seed is a signed 64-bit integer
+    if not is_sampled:
+        return None
+    return zlib.crc32(generation_id) if generation_id else secrets.randbits(32)
 
 
 def _token_limit(body: Body, name: str) -> int:
-    """Read a field such as `max_tokens`. Return 0, meaning no limit, if the field is absent or -1. An explicit 0 raises InvalidField."""
-    if name in body and _integer(body, name) == 0:
+    """Read a field such as `max_tokens`. Return 0, meaning no limit, if the field is absent or -1. Raises InvalidField below 1."""
+    if name in body and _integer(body, name) < 1 and body[name] != _UNSET:
         raise InvalidField(name, "must be 1 or more; for no limit, omit it or send -1")
     return _limit(body, name)
 
@@ -272,7 +242,13 @@ def _stops(body: Body) -> tuple[str, ...]:
     stops = [stop] if isinstance(stop, str) else stop
     if not isinstance(stops, list) or not all(isinstance(one, str) for one in stops):
         raise InvalidField("stop", "must be a string or a list of strings")
-    return tuple(filter(None, stops))  # chat UIs send an empty string for a blank field
+    stops = [one for one in stops if one]  # chat UIs send an empty string for a blank field
+    if len(stops) > MAX_STOPS:
+        raise InvalidField("stop", f"has {len(stops)} entries; at most {MAX_STOPS} are allowed")
+    for index, one in enumerate(stops):
+        if len(one) > MAX_STOP_CHARACTERS:
+            raise InvalidField(f"stop[{index}]", f"must have 1-{MAX_STOP_CHARACTERS} characters (has {len(one)})")
+    return tuple(stops)
 
 
 def _message(index: int, message: object) -> ChatMessage:
@@ -305,13 +281,6 @@ def _chat_options(body: Body) -> str:
     return json.dumps(options) if options else ""
 
 
-def _string(body: Body, name: str) -> str:
-    value = body.get(name)
-    if not isinstance(value, str) or not value:
-        raise InvalidField(name, "is required, as a string")
-    return value
-
-
 def _flag(body: Body, name: str) -> bool:
     value = body.get(name)
     if not isinstance(value, bool | None):
@@ -328,8 +297,8 @@ def _is_finite(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool) and abs(value) <= sys.float_info.max
 
 
-def _integer(body: Body, name: str) -> int:
-    return int(_checked_number(body, name, 0, "a whole number", _is_integer))
+def _integer(body: Body, name: str, default: int = 0) -> int:
+    return int(_checked_number(body, name, default, "a whole number", _is_integer))
 
 
 def _is_integer(value: object) -> bool:
