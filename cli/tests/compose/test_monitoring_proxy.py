@@ -5,8 +5,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import aiohttp
 import httpx
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.cli.compose.monitoring_proxy import MonitoringProxy
@@ -15,22 +18,28 @@ from roost.cli.doctor.monitoring import check_grafana, check_prometheus
 BODY = b"x" * 1_000_000
 
 
-async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Respond with the whole request."""
-    head = await reader.readuntil(b"\r\n\r\n")
-    body = await reader.readexactly(len(BODY) if head.startswith(b"POST") else 0)
-    writer.write(b"HTTP/1.1 200 OK\r\n\r\n" + head + body)
-    writer.close()
+async def echo(request: web.BaseRequest) -> web.StreamResponse:
+    """Respond with the whole request, or with each message of a WebSocket."""
+    if "upgrade" in request.headers:
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        async for message in socket:
+            await socket.send_str(message.data.upper())
+        return socket
+    return web.Response(
+        body=f"{request.raw_path} {request.headers}".encode() + await request.read(), headers={"Set-Cookie": "session=adas"}
+    )
 
 
 @asynccontextmanager
 async def proxied(token_file: Path | None = None) -> AsyncIterator[httpx.AsyncClient]:
-    async with await asyncio.start_server(echo, "127.0.0.1", 0) as service:
-        proxy = MonitoringProxy(*service.sockets[0].getsockname(), token_file)
-        async with await asyncio.start_server(proxy.serve, "127.0.0.1", 0) as server:
-            url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=None) as client:  # noqa: S113 - pytest ends a hang
-                yield client
+    async with (
+        RawTestServer(echo) as service,
+        await MonitoringProxy(f"http://127.0.0.1:{service.port}", token_file).listen("127.0.0.1", 0) as server,
+    ):
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=None) as client:  # noqa: S113 - pytest ends a hang
+            yield client
 
 
 @pytest.mark.parametrize(
@@ -51,11 +60,24 @@ async def test_only_the_services_own_pages_and_tools_pass(headers: dict[str, str
         assert (await client.get("/", headers=headers)).status_code == status
 
 
-async def test_bodies_pass_whole_and_the_service_gets_one_request_per_connection() -> None:
+async def test_paths_and_bodies_pass_unchanged_and_each_request_of_a_connection_is_checked() -> None:
     async with proxied() as client:
-        received = (await client.post("/", content=BODY)).content
-    assert received.endswith(b"Connection: close\r\n\r\n" + BODY)
-    assert b"keep-alive" not in received
+        response = await client.post("/a%2Fb?query=up%7Bjob%3D%22x%22%7D", content=BODY)
+        client.cookies.clear()
+        assert b"adas" not in (await client.get("/")).content
+        assert (await client.get("/", headers={"origin": "null"})).status_code == 403
+    assert response.content.startswith(b"/a%2Fb?query=up%7Bjob%3D%22x%22%7D ")
+    assert response.content.endswith(BODY)
+    assert response.cookies["session"] == "adas"
+
+
+async def test_a_websocket_passes_only_from_the_services_own_pages() -> None:
+    async with proxied() as client, aiohttp.ClientSession() as browser:
+        async with browser.ws_connect(str(client.base_url)) as socket:
+            await socket.send_str("live")
+            assert await socket.receive_str() == "LIVE"
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+            await browser.ws_connect(str(client.base_url), origin="http://page.example")
 
 
 async def test_the_password_is_required_and_not_passed_on(tmp_path: Path) -> None:

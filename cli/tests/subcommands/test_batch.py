@@ -4,8 +4,9 @@ import asyncio
 import json
 import socket
 
-import httpx
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from roost.cli.batch import sender
 from roost.cli.batch.lines import read_items
@@ -107,25 +108,29 @@ def test_two_runs_cannot_share_an_output(tmp_path):
 
 
 def send(monkeypatch, *responses):
-    """Send one item to a gateway that gives these responses in turn. Return the statuses that are recorded."""
+    """Send one item to a gateway that gives these responses (None: a dropped connection). Return the recorded statuses."""
     left, recorded = iter(responses), []
 
-    def respond(_request):
-        if isinstance(response := next(left), Exception):
-            raise response
-        return httpx.Response(response[0], json={"error": {"code": response[1]}})
+    async def respond(request):
+        if (response := next(left)) is None:
+            request.transport.abort()
+            return web.Response()
+        return web.json_response({"error": {"code": response[1]}}, status=response[0])
+
+    async def run():
+        async with RawTestServer(respond) as gateway:
+            url = f"127.0.0.1:{gateway.port}/v1"
+            await sender.BatchSender(url, "", lambda _item, response, _error: recorded.append(response["status_code"])).run(
+                items_of(line()), 1
+            )
 
     monkeypatch.setattr(sender, "MAX_PAUSE_S", 0.0)
-    monkeypatch.setattr(httpx.AsyncHTTPTransport, "handle_async_request", httpx.MockTransport(respond).handle_async_request)
-    batch = sender.BatchSender("localhost:1/v1", "", lambda _item, response, _error: recorded.append(response["status_code"]))
-    asyncio.run(batch.run(items_of(line()), 1))
+    asyncio.run(run())
     return recorded
 
 
 def test_a_full_queue_and_a_restart_are_waited_out(monkeypatch):
-    assert send(monkeypatch, *[(429, "no_capacity")] * 20, httpx.ConnectError("refused"), *[(503, "server_stopping")] * 9, (200, "")) == [
-        200
-    ]
+    assert send(monkeypatch, *[(429, "no_capacity")] * 20, None, None, *[(503, "server_stopping")] * 9, (200, "")) == [200]
 
 
 @pytest.mark.parametrize("status", [400, 500])

@@ -9,7 +9,7 @@ from local_cluster import LocalCluster
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
-from roost.cli.traffic.conversations import CHATS_PER_MODEL, TURNS, ChatCaller, ChatFailed, http_client
+from roost.cli.traffic.conversations import CHATS_PER_MODEL, TURNS, ChatFailed, chat_caller
 from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import CacheResult
 from roost.gateway.text_client import TextClient
@@ -37,8 +37,7 @@ async def turn(chats, model):
 @pytest.mark.slow
 async def test_chats_grow_and_the_end_of_one_unloads_its_model(served):
     address, url = served
-    async with http_client(url, None, "") as http, TextClient(address) as client:
-        chats = ChatCaller(http)
+    async with chat_caller(url, None, "") as chats, TextClient(address) as client:
         assert await chats.default_models() == ("m",)
         turns = [await turn(chats, "m") for _ in range(CHATS_PER_MODEL * (TURNS - 1) + 1)]
         lengths = [each.usage.prompt_tokens for each in turns[::CHATS_PER_MODEL]]
@@ -52,6 +51,6 @@ async def test_chats_grow_and_the_end_of_one_unloads_its_model(served):
 
 
 async def test_an_address_without_a_gateway_is_an_error():
-    async with http_client(f"http://127.0.0.1:{free_port()}", None, "") as http:
+    async with chat_caller(f"http://127.0.0.1:{free_port()}", None, "") as chats:
         with pytest.raises(InvalidField):
-            await ChatCaller(http).models()
+            await chats.models()

@@ -137,10 +137,10 @@ async def test_a_term_outlasts_slow_api_calls(api: ApiServerStandIn, clock: Cloc
     leading: list[bool] = []
 
     class SlowServer(ApiServer):
-        def call(self, method: str, url: str, body: Any = None) -> Any:
+        async def call(self, method: str, url: str, body: Any = None) -> Any:
             clock.now += call_s
             leading.append(slow.leadership.is_leading)
-            return super().call(method, url, body)
+            return await super().call(method, url, body)
 
     slow = Candidate("one", clock, SlowServer(f"http://127.0.0.1:{api.server_port}", account_in(tmp_path)))
     assert await slow.run_round()

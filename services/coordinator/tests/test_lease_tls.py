@@ -1,7 +1,7 @@
 """The Lease client accepts the CAs of old clusters, and still verifies the API server's chain, host name and dates."""
 
+import asyncio
 import ssl
-import urllib.error
 
 import pytest
 from api_server import account_in, serving, write_old_style_certificates
@@ -14,7 +14,7 @@ def create_lease(folder):
     tls.load_cert_chain(folder / "server.crt", folder / "server.key")
     with serving(tls=tls) as api:
         client = ApiServer(f"https://127.0.0.1:{api.server_port}", account_in(folder))
-        return client.call("POST", client.leases, {"metadata": {"name": "roost"}})[0]
+        return asyncio.run(client.call("POST", client.leases, {"metadata": {"name": "roost"}}))[0]
 
 
 def test_an_authority_without_key_identifiers_is_accepted(tmp_path):
@@ -22,12 +22,15 @@ def test_an_authority_without_key_identifiers_is_accepted(tmp_path):
     assert create_lease(tmp_path) == 200
 
 
-@pytest.mark.parametrize(("certificate", "code"), [({"address": "127.0.0.2"}, 64), ({"valid_days": -1}, 10)], ids=["address", "expired"])
-def test_a_certificate_for_another_address_or_time_is_rejected(tmp_path, certificate, code):
+@pytest.mark.parametrize(
+    ("certificate", "why"),
+    [({"address": "127.0.0.2"}, "IP address mismatch"), ({"valid_days": -1}, "has expired")],
+    ids=["address", "expired"],
+)
+def test_a_certificate_for_another_address_or_time_is_rejected(tmp_path, certificate, why):
     write_old_style_certificates(tmp_path, **certificate)
-    with pytest.raises(urllib.error.URLError) as rejected:
+    with pytest.raises(OSError, match=why):
         create_lease(tmp_path)
-    assert rejected.value.reason.verify_code == code  # OpenSSL's X509_V_ERR_IP_ADDRESS_MISMATCH and X509_V_ERR_CERT_HAS_EXPIRED
 
 
 def test_a_certificate_from_another_authority_of_the_same_name_is_rejected(tmp_path):
@@ -35,6 +38,5 @@ def test_a_certificate_from_another_authority_of_the_same_name_is_rejected(tmp_p
     trusted = (tmp_path / "ca.crt").read_bytes()
     write_old_style_certificates(tmp_path)
     (tmp_path / "ca.crt").write_bytes(trusted)
-    with pytest.raises(urllib.error.URLError) as rejected:
+    with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED"):
         create_lease(tmp_path)
-    assert isinstance(rejected.value.reason, ssl.SSLCertVerificationError)

@@ -88,8 +88,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def _write_to_self(self):
         pass
 
-    def create_task(self, coro, *, name=None, context=None):
-        task = Task(coro, loop=self, name=name, context=context)
+    def create_task(self, coro, *, name=None, context=None, eager_start=False):
+        task = Task(coro, loop=self, name=name, context=context, eager_start=eager_start)
         self.tasks[task] = current.get() if context is None else context.get(current)
         task.add_done_callback(self._end_task, context=contextvars.Context())
         return task

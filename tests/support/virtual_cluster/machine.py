@@ -108,7 +108,7 @@ def _replace_hashes():
             known = numbers[id(thing)] = len(numbers), thing  # it is kept, so that its address is not used again
         return known[0]
 
-    modules = [module for name, module in sys.modules.items() if name.startswith(("roost.", "uvicorn."))]
+    modules = [module for name, module in sys.modules.items() if name.startswith(("roost.", "uvicorn.", "aiohttp.client_proto"))]
     classes = [
         each for module in modules for each in vars(module).values() if isinstance(each, type) and each.__module__ == module.__name__
     ]

@@ -159,6 +159,9 @@ class Connection(asyncio.Transport):
     def set_write_buffer_limits(self, *_, **__):
         pass
 
+    def get_protocol(self):
+        return self._protocol
+
     def set_protocol(self, protocol):
         self._protocol = protocol
 
@@ -201,7 +204,12 @@ class NetworkLoop(VirtualLoop):
         sock.accept = create_protocol, contextvars.copy_context()
         return Server(sock)
 
-    async def create_connection(self, create_protocol, host, port, **_):
+    async def sock_connect(self, sock, address):
+        sock.target = address  # `create_connection` follows
+
+    async def create_connection(self, create_protocol, host=None, port=None, *, sock=None, **_):
+        if sock is not None:
+            host, port = sock.target
         own, other = (current.get().host, next(self.ports)), (host, port)
         await asyncio.sleep(max(0.0, self.cut_until(own[0], host) - clock.now) + 2 * self.delay_s(own[0], host))
         listening = self.bound.get((socket.SOCK_STREAM, other))

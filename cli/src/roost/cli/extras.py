@@ -18,7 +18,7 @@ _REQUIREMENTS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyTy
         "roost.coordinator": ("coordinator", (*_SERVICE, "psycopg", "sqlalchemy")),
         "roost.gossip": ("gossip", (*_SERVICE, "cryptography")),
         "roost.gateway": ("gateway", (*_SERVICE, "httptools", "msgspec", "starlette", "uvicorn", "uvloop")),
-        "roost.worker": ("worker", (*_SERVICE, "httptools", "httpx", "huggingface_hub", "msgspec", "pynvml", "uvloop")),
+        "roost.worker": ("worker", (*_SERVICE, "aiohttp", "huggingface_hub", "msgspec", "pynvml", "uvloop")),
         "roost.worker.engines.llama_server": ("llamacpp", ("gguf", "xllamacpp")),
         "roost.cli.simulate": ("sim", ("matplotlib", "scipy")),
         "roost.lab.experiments": ("sim", ("matplotlib", "scipy")),

@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
 
-import httpx
 import psutil
 import pytest
 from both_rpcs import forward, generate, text_of
@@ -35,7 +34,7 @@ from roost.worker.model_files.download.hub_client import top_level_files
 from roost.worker.model_files.download.inspection import read_from_web
 from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.redirects import RedirectRefused, redirect_hooks
+from roost.worker.redirects import RedirectRefused, redirect_guard
 
 
 def confined(entry, folder):
@@ -133,14 +132,14 @@ def test_only_a_trusted_models_listing_follows_the_hub_to_the_workers_machine(se
 
 
 def test_every_spelling_of_a_local_address_is_refused():
-    """Only the hook runs here. Nothing is sent."""
-    [hook] = redirect_hooks("https://source.example/a.gguf", is_confined=True)
+    """Only the guard runs here. Nothing is sent."""
+    guard = redirect_guard("https://source.example/a.gguf", is_confined=True)
     for host in ("localhost", "a.LOCALHOST.", "127.1", "2130706433", "0.0.0.0", "[::1]", "[::ffff:127.0.0.1]", "169.254.0.7", "[fe80::7]"):
         with pytest.raises(RedirectRefused):
-            hook(httpx.Request("GET", f"https://{host}/"))
+            guard(f"https://{host}/")
     with pytest.raises(RedirectRefused):
-        hook(httpx.Request("GET", "http://source.example/"))
-    hook(httpx.Request("GET", "https://192.0.2.1/"))
+        guard("http://source.example/")
+    guard("https://192.0.2.1/")
 
 
 async def test_a_failed_download_or_check_is_in_the_history_without_its_secrets(serve, tmp_path):

@@ -3,11 +3,13 @@
 import asyncio
 from types import SimpleNamespace
 
-import httpx
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.cluster.replica import Replica
+from roost.service.http.client import HttpClient
 from roost.worker.engines.interface import ServerLoad
 from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_metrics, server_load_in
 from roost.worker.hosting import server_loads
@@ -53,19 +55,19 @@ def test_a_servers_queue_counts_each_engine_once(page, expected):
 
 @pytest.mark.parametrize(("statuses", "capacity"), [([503, 500, 200], 1600), ([404], None)])
 async def test_a_server_that_is_too_busy_for_its_metrics_is_not_taken_to_have_none(monkeypatch, statuses, capacity):
-    def respond(_):
+    async def respond(_):
         status = statuses.pop(0)
-        return httpx.Response(status, text=VLLM.format(0, 100, "") if status == 200 else "")
+        return web.Response(status=status, text=VLLM.format(0, 100, "") if status == 200 else "")
 
     async def cache_tokens():
-        page = await read_metrics(SimpleNamespace(root_url="http://server", check_timeout_s=HANG_TIMEOUT_S), client)
+        page = await read_metrics(SimpleNamespace(root_url=f"http://127.0.0.1:{server.port}", check_timeout_s=HANG_TIMEOUT_S), client)
         return None if page is None else cache_tokens_in(page)
 
     monkeypatch.setattr(server_loads, "POLL_S", 0.001)
     learned = asyncio.get_running_loop().create_future()
     conversations = SimpleNamespace(set_capacity=lambda _, tokens: learned.set_result(tokens))
     loads = server_loads.ServerLoads(SimpleNamespace(conversations=conversations, slots=SimpleNamespace(running=lambda _: 0)), None, float)
-    async with httpx.AsyncClient(transport=httpx.MockTransport(respond)) as client:
+    async with RawTestServer(respond) as server, HttpClient() as client:
         residency = SimpleNamespace(replica=Replica("m"), model="m", has_paged_cache=False)
         following = asyncio.create_task(loads.follow(SimpleNamespace(cache_tokens=cache_tokens), residency))
         await asyncio.wait([following, learned], return_when=asyncio.FIRST_COMPLETED)

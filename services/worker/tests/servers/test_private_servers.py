@@ -12,6 +12,7 @@ from gpu_worker import preset, seen_by
 from server_worker import STAND_IN, complete, stand_in, worker_with
 
 from roost.cluster.catalogue import parse_catalogue
+from roost.service.http.client import HttpClient
 from roost.worker.engines.command.address import reserve_address
 from roost.worker.engines.command.command_line import template_of
 from roost.worker.engines.command.environment import server_environment
@@ -126,8 +127,8 @@ async def test_more_requests_at_once_than_a_sockets_backlog_all_arrive():
 
     with ExitStack() as held:
         path = str(new_socket_folder(held) / "api.sock")
-        async with await asyncio.start_unix_server(respond, path, backlog=1):
-            pool = ConnectionPool("http://localhost", (), socket_path=path)
+        async with await asyncio.start_unix_server(respond, path, backlog=1), HttpClient(socket_path=path) as client:
+            pool = ConnectionPool(client, "http://localhost")
             exchanges = [pool.send("GET", "/", (), b"", lambda: None) for _ in range(20)]
             for exchange in exchanges:
                 while not (exchange.is_complete or exchange.error):

@@ -1,18 +1,23 @@
 """Send a batch's requests to a gateway as background work, a few models at a time."""
 
 import asyncio
+import json
+import os
 import random
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
-import httpx
+lazy import aiohttp
 
 from roost.cli.batch.lines import BatchItem
 from roost.cli.runner import GatewayUnreachable
 from roost.cluster.errors import InvalidField, RoostError
 from roost.flow.errors import ClusterUnreachable, Failure
+from roost.service.http.proxies import proxy_from_environment
+lazy from roost.service.http.client import HttpClient, Reply, parse_url, trusted_certificates
 
 MODELS_AT_ONCE: Final = 3  # the next models are queued already when memory is free, and one that must wait does not hold up the rest
 CONNECT_S: Final = 10.0
@@ -42,26 +47,26 @@ class BatchSender:
             raise InvalidField("key", "has characters that no key has")
         self._headers = {"content-type": "application/json", "x-roost-priority": "background"}
         self._headers |= {"authorization": f"Bearer {key}"} if key else {}
-        self._tls = httpx.create_ssl_context()
+        self._tls = trusted_certificates()
         if authority:
             self._tls.load_verify_locations(authority)
 
-    def _client(self) -> httpx.AsyncClient:
-        """Open a client for one request at a time. One large pool of httpx costs CPU time that grows with its square."""
-        is_local = httpx.URL(self._url).host in ("localhost", "127.0.0.1", "::1")
-        timeout = httpx.Timeout(None, connect=CONNECT_S)  # the gateway bounds the wait
-        return httpx.AsyncClient(base_url=self._url, headers=self._headers, timeout=timeout, verify=self._tls, trust_env=not is_local)
+    def _client(self) -> HttpClient:
+        """Open a client without a timeout for responses, since the gateway bounds the wait."""
+        is_local = parse_url(self._url).host in ("localhost", "127.0.0.1", "::1")
+        proxy_for = None if is_local else partial(proxy_from_environment, environment=os.environ)
+        return HttpClient(self._headers, connect_s=CONNECT_S, tls=lambda: self._tls, proxy_for=proxy_for, new_socket=_probed_socket)
 
     async def check_gateway(self) -> None:
         """Raise ClusterUnreachable, BatchStopped or InvalidField unless a gateway answers at the URL and accepts the key."""
         async with self._client() as client:
             try:
-                response = await client.get("/v1/models", timeout=CONNECT_S)
-            except httpx.HTTPError as error:
+                reply = await client.call("GET", f"{self._url}/v1/models", timeout_s=CONNECT_S)
+            except aiohttp.ClientError as error:
                 raise self._unreachable(error) from error
-        _check_may_go_on(response, _error_of(response, _body_of(response)))
-        if response.status_code < 500 and not (response.is_success and isinstance(_body_of(response), dict)):
-            raise InvalidField("url", f"must be a gateway's, but {self._url}/v1/models returned {response.status_code} and no models")
+        _check_may_go_on(reply, _error_of(reply, _body_of(reply)))
+        if reply.status < 500 and not (200 <= reply.status < 300 and isinstance(_body_of(reply), dict)):
+            raise InvalidField("url", f"must be a gateway's, but {self._url}/v1/models returned {reply.status} and no models")
 
     async def run(self, items: Sequence[BatchItem], concurrency: int) -> None:
         """Send all items, up to `concurrency` at once per model. Raises like `check_gateway`, and like `on_result`."""
@@ -95,12 +100,12 @@ class BatchSender:
             while True:
                 await asyncio.sleep(PROBE_S)
                 try:
-                    await client.get("/health", timeout=CONNECT_S)
-                except httpx.TimeoutException as error:
+                    await client.call("GET", f"{self._url}/health", timeout_s=CONNECT_S)
+                except TimeoutError as error:
                     if time.monotonic() - responded_at > OUTAGE_S:
                         raise self._unreachable(error) from error
                     continue
-                except httpx.HTTPError:
+                except aiohttp.ClientError:
                     pass
                 responded_at = time.monotonic()
 
@@ -109,78 +114,77 @@ class BatchSender:
             for item in items:
                 await self._send(client, item)
 
-    async def _send(self, client: httpx.AsyncClient, item: BatchItem) -> None:
+    async def _send(self, client: HttpClient, item: BatchItem) -> None:
         """Send an item until it has a final response. A full queue or a stopping gateway is retried without limit."""
         failures, pause_s, unreachable_since = 0, 0.25, None
         while True:
             sent_at = time.monotonic()
             try:
-                response = await client.post(item.url, content=item.body(), extensions={"trace": _keep_alive})
-            except httpx.HTTPError as error:
+                reply = await client.call("POST", self._url + item.url, body=item.body())
+            except aiohttp.ClientError as error:
                 if unreachable_since is None or time.monotonic() - sent_at > 2.0 * CONNECT_S:  # then it had connected
                     unreachable_since = time.monotonic()
                 if time.monotonic() - unreachable_since > OUTAGE_S:
                     raise self._unreachable(error) from error
             else:
-                body, unreachable_since = _body_of(response), None
-                problem = _error_of(response, body)
-                _check_may_go_on(response, problem)
+                body, unreachable_since = _body_of(reply), None
+                problem = _error_of(reply, body)
+                _check_may_go_on(reply, problem)
                 code = "" if problem is None else problem["code"]
-                failures += response.is_server_error and code != "server_stopping"
+                failures += reply.status >= 500 and code != "server_stopping"
                 attempts = LOAD_ATTEMPTS if code == "model_load_failed" else ATTEMPTS
-                if response.status_code != 429 and (not response.is_server_error or failures >= attempts):
-                    result = {"status_code": response.status_code, "request_id": response.headers.get("x-request-id", ""), "body": body}
+                if reply.status != 429 and (reply.status < 500 or failures >= attempts):
+                    result = {"status_code": reply.status, "request_id": reply.response.headers.get("x-request-id", ""), "body": body}
                     self._on_result(item, result, problem)
                     return
             pause_s = min(MAX_PAUSE_S, 2.0 * pause_s)
             await asyncio.sleep(pause_s * random.uniform(0.75, 1.25))  # noqa: S311 - jitter
 
-    def _unreachable(self, error: httpx.HTTPError) -> ClusterUnreachable:
+    def _unreachable(self, error: Exception) -> ClusterUnreachable:
         return GatewayUnreachable([Failure(f"the gateway at {self._url}", str(error) or type(error).__name__)])
 
 
-async def _keep_alive(event: str, details: dict[str, Any]) -> None:
-    """Have the system probe each new connection, so that one to a machine that has restarted does not wait for ever."""
-    if event == "connection.connect_tcp.complete" and (connection := details["return_value"].get_extra_info("socket")) is not None:
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        if (idle := getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None)) is not None:
-            connection.setsockopt(socket.IPPROTO_TCP, idle, KEEPALIVE_S)
+def _probed_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+    """Create a socket that the system probes, so that a connection to a machine that has restarted does not wait for ever."""
+    connection = socket.socket(*address[:3])
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if (idle := getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None)) is not None:
+        connection.setsockopt(socket.IPPROTO_TCP, idle, KEEPALIVE_S)
+    return connection
 
 
 def _base_url(text: str) -> str:
     """Return a gateway's URL without the `/v1` that OpenAI's clients need. Raises InvalidField."""
     url = (text if "://" in text else f"http://{text}").strip().rstrip("/").removesuffix("/v1")
     try:
-        parsed = httpx.URL(url)
-    except httpx.InvalidURL:
-        parsed = httpx.URL()
-    if parsed.scheme not in ("http", "https") or not parsed.host or not 0 < (parsed.port or 80) < 65536:
-        raise InvalidField("url", f"must be a gateway's, such as http://localhost:8080 (got {text[:80]!r})")
+        parse_url(url)
+    except ValueError:
+        raise InvalidField("url", f"must be a gateway's, such as http://localhost:8080 (got {text[:80]!r})") from None
     return url
 
 
-def _body_of(response: httpx.Response) -> Any:
+def _body_of(reply: Reply) -> Any:
     try:
-        return response.json()
+        return json.loads(reply.body)
     except ValueError:
-        return response.text
+        return reply.body.decode(reply.response.get_encoding(), "replace")
 
 
-def _error_of(response: httpx.Response, body: Any) -> dict[str, Any] | None:
-    if response.is_success:
-        if isinstance(body, str) and not response.headers.get("content-type", "").startswith("text/"):
+def _error_of(reply: Reply, body: Any) -> dict[str, Any] | None:
+    if 200 <= reply.status < 300:
+        if isinstance(body, str) and not reply.response.headers.get("content-type", "").startswith("text/"):
             return {"code": "unsupported_response", "message": "a batch holds only JSON and text responses"}
         return None
     error = body.get("error", body) if isinstance(body, dict) else body
     fields = error if isinstance(error, dict) else {"message": error}
-    return {"code": str(fields.get("code") or response.status_code), "message": str(fields.get("message") or response.reason_phrase)[:2000]}
+    return {"code": str(fields.get("code") or reply.status), "message": str(fields.get("message") or reply.response.reason)[:2000]}
 
 
-def _check_may_go_on(response: httpx.Response, error: dict[str, Any] | None) -> None:
+def _check_may_go_on(reply: Reply, error: dict[str, Any] | None) -> None:
     """Raise an error that every further request would get too."""
     if error is None:
         return
-    if response.status_code == 401:
+    if reply.status == 401:
         raise BatchStopped("the gateway needs a valid API key; give one with --key or ROOST_API_KEY")
-    if response.status_code == 429 and "quota" in error["code"]:
+    if reply.status == 429 and "quota" in error["code"]:
         raise BatchStopped(error["message"])

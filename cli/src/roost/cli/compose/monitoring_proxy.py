@@ -10,28 +10,32 @@ import hmac
 import os
 import sys
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+lazy import aiohttp
+lazy from starlette.requests import HTTPConnection, Request
+lazy from starlette.responses import PlainTextResponse, StreamingResponse
+lazy from starlette.types import ASGIApp, Receive, Scope, Send
+lazy from starlette.websockets import WebSocket, WebSocketDisconnect
+lazy from yarl import URL
+
 from roost.service.auth.host_header import is_public_name
 from roost.service.auth.trusted_network import NETWORK_VARIABLE, TrustedNetwork, find_trusted_network
+lazy from roost.service.http.server import HttpConnection, http_config
 
 TOKEN_FILE: Final = Path("/scraping/metrics.token")
 HEAD_TIMEOUT_S: Final = 30.0
-CHUNK_BYTES: Final = 64 * 1024
-MAX_CONNECTIONS: Final = 256
-_FORBIDDEN: Final = (
-    b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\n\r\n"
-    b"Other sites and DNS names may not use this port. Open it at 127.0.0.1 or localhost; see docs/reference/compose.md.\n"
-)
+MAX_REQUESTS: Final = 256
+_FORBIDDEN: Final = "Other sites and DNS names may not use this port. Open it at 127.0.0.1 or localhost; see docs/reference/compose.md.\n"
 _UNAUTHORIZED: Final = (
-    b'HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic realm="Roost"\r\nConnection: close\r\n\r\n'
-    b"Give any user name, and this password: docker compose exec gateway cat state/metrics.token\n"
-    b"Beside a token of Grafana's own, send it as `Proxy-Authorization: Bearer PASSWORD`.\n"
+    "Give any user name, and this password: docker compose exec gateway cat state/metrics.token\n"
+    "Beside a token of Grafana's own, send it as `Proxy-Authorization: Bearer PASSWORD`.\n"
 )
-_UNAVAILABLE: Final = b"HTTP/1.1 502 Bad Gateway\r\nConnection: close\r\n\r\nThe service is not running. See: docker compose ps\n"
+_UNAVAILABLE: Final = "The service is not running. See: docker compose ps\n"
+_HOP_BY_HOP: Final = frozenset({"connection", "expect", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"})
 
 
 def is_from_other_site(headers: Mapping[str, str]) -> bool:
@@ -58,70 +62,91 @@ def has_password(authorization: str, token_file: Path) -> bool:
 
 
 class MonitoringProxy:
-    """Checks the head of a connection's first request, and then copies bytes. The service closes it after that request."""
+    """An ASGI application that checks each request, and relays it to `url`. With `token_file`, callers outside `trusted` need its token."""
 
-    def __init__(self, host: str, port: int, token_file: Path | None, trusted: TrustedNetwork | None = None) -> None:
-        """Relay to `host` and `port`. With `token_file`, require its token from callers outside `trusted`."""
-        self._connect = partial(asyncio.open_connection, host, port)
+    def __init__(self, url: str, token_file: Path | None, trusted: TrustedNetwork | None = None) -> None:
+        self._url = url
         self._token_file = token_file
         self._trusted = trusted
-        self._connections = 0
+        self._requests = 0
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Handle a client's connection."""
-        self._connections += 1
-        try:
-            with closing(writer), suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-                if self._connections <= MAX_CONNECTIONS:
-                    await self._relay(reader, writer)
-        finally:
-            self._connections -= 1
+    async def listen(self, host: str, port: int) -> asyncio.Server:
+        """Start to accept connections."""
+        config = http_config(self, HEAD_TIMEOUT_S, has_websockets=True)
+        return await asyncio.get_running_loop().create_server(lambda: HttpConnection(config), host, port)
 
-    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), HEAD_TIMEOUT_S)
-        request_line, *lines = head.decode("latin-1").removesuffix("\r\n\r\n").split("\r\n")
-        headers = {_name(line): line.partition(":")[2].strip() for line in lines}
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        headers = HTTPConnection(scope).headers
+        is_trusted = self._trusted is not None and self._trusted.admits(scope["client"][0])
+        token_file = None if is_trusted else self._token_file
+        # A client that logs in to Grafana needs Authorization for that.
+        password = "proxy-authorization" if "proxy-authorization" in headers else "authorization"
+        respond: ASGIApp
         if is_from_other_site(headers):
-            writer.write(_FORBIDDEN)
-            return
-        is_trusted = self._trusted is not None and self._trusted.admits(writer.get_extra_info("peername")[0])
-        if self._token_file is not None and not is_trusted:
-            # A client that logs in to Grafana needs Authorization for that.
-            name = "proxy-authorization" if "proxy-authorization" in headers else "authorization"
-            if not has_password(headers.get(name, ""), self._token_file):
-                writer.write(_UNAUTHORIZED)
-                return
-            lines = [line for line in lines if _name(line) != name]  # Grafana would take it for a login
-        # A second request on this connection would go unchecked. A browser sends none after asking for a WebSocket.
-        if "upgrade" not in headers:
-            lines = [*(line for line in lines if _name(line) != "connection"), "Connection: close"]
+            respond = PlainTextResponse(_FORBIDDEN, 403)
+        elif token_file is not None and not has_password(headers.get(password, ""), token_file):
+            respond = PlainTextResponse(_UNAUTHORIZED, 401, {"WWW-Authenticate": 'Basic realm="Roost"'})
+        elif self._requests >= MAX_REQUESTS:
+            respond = PlainTextResponse("Too many requests are open.\n", 503)
+        else:
+            dropped = _HOP_BY_HOP if token_file is None else _HOP_BY_HOP | {password}  # Grafana would take it for a login
+            respond = partial(self._relay, [(name, value) for name, value in headers.items() if name not in dropped])
+        await respond(scope, receive, send)
+
+    async def _relay(self, headers: list[tuple[str, str]], scope: Scope, receive: Receive, send: Send) -> None:
+        url = URL(self._url).with_path(scope["raw_path"].decode(), encoded=True)
+        url = URL(f"{url}?{query.decode()}", encoded=True) if (query := scope["query_string"]) else url
+        self._requests += 1
         try:
-            service_reader, service_writer = await self._connect()
-        except OSError:
-            writer.write(_UNAVAILABLE)
-            return
-        service_writer.write("\r\n".join([request_line, *lines, "", ""]).encode("latin-1"))
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(_copy(reader, service_writer))
-            tasks.create_task(_copy(service_reader, writer))
+            # Each request has a session of its own, so no caller gets another's cookies.
+            async with aiohttp.ClientSession(
+                timeout=aiohttp.ClientTimeout(), skip_auto_headers=("Accept-Encoding", "Content-Type")
+            ) as session:
+                if scope["type"] == "websocket":
+                    await _relay_websocket(WebSocket(scope, receive, send), session, url, headers)
+                    return
+                request = Request(scope, receive)
+                has_body = "content-length" in request.headers or "transfer-encoding" in request.headers
+                body = request.stream() if has_body else None
+                try:
+                    response = await session.request(
+                        request.method, url, headers=headers, data=body, allow_redirects=False, auto_decompress=False
+                    )
+                except aiohttp.ClientError:
+                    await PlainTextResponse(_UNAVAILABLE, 502)(scope, receive, send)
+                    return
+                async with response:
+                    relayed = StreamingResponse(response.content.iter_any(), response.status)
+                    relayed.raw_headers = [each for each in response.raw_headers if each[0].decode("latin-1").lower() not in _HOP_BY_HOP]
+                    await relayed(scope, receive, send)
+        finally:
+            self._requests -= 1
 
 
-def _name(header_line: str) -> str:
-    return header_line.partition(":")[0].strip().lower()
+async def _relay_websocket(browser: WebSocket, session: aiohttp.ClientSession, url: URL, headers: list[tuple[str, str]]) -> None:
+    """Copy the messages of a WebSocket, such as Grafana Live's, until either side closes it."""
 
+    async def to_service() -> None:
+        while (message := await browser.receive())["type"] == "websocket.receive":
+            await (service.send_bytes(message["bytes"]) if message.get("text") is None else service.send_str(message["text"]))
+        await service.close()
 
-async def _copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-    """Copy until `source` ends, and then close `target`, which also ends the copy in the other direction."""
-    with closing(target), suppress(OSError):
-        while data := await source.read(CHUNK_BYTES):
-            target.write(data)
-            await target.drain()
+    headers = [(name, value) for name, value in headers if not name.startswith("sec-websocket-")]
+    with suppress(aiohttp.ClientError, WebSocketDisconnect, RuntimeError, ExceptionGroup):  # Starlette raises RuntimeError once closed
+        async with session.ws_connect(url, headers=headers, protocols=browser.scope["subprotocols"]) as service:
+            await browser.accept(service.protocol)
+            async with asyncio.TaskGroup() as tasks:
+                sending = tasks.create_task(to_service())
+                async for message in service:
+                    await (browser.send_text if message.type is aiohttp.WSMsgType.TEXT else browser.send_bytes)(message.data)
+                sending.cancel()
+    with suppress(WebSocketDisconnect, RuntimeError):
+        await browser.close()
 
 
 async def _run(address: str, token_file: Path | None, trusted: TrustedNetwork | None) -> None:
-    host, _, port = address.partition(":")
-    proxy = MonitoringProxy(host, int(port), token_file, trusted)
-    server = await asyncio.start_server(proxy.serve, "0.0.0.0", int(port))  # noqa: S104 - Compose publishes it on loopback
+    proxy = MonitoringProxy(f"http://{address}", token_file, trusted)
+    server = await proxy.listen("0.0.0.0", int(address.partition(":")[2]))  # noqa: S104 - Compose publishes it on loopback
     await server.serve_forever()
 
 

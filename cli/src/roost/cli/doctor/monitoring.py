@@ -1,23 +1,36 @@
 """Check that Prometheus and Grafana have the cluster's metrics."""
 
 import json
+import os
+import ssl
 from dataclasses import dataclass
-from http.client import HTTPException
+from functools import partial
 from typing import Any, Final
-from urllib.error import HTTPError
 from urllib.parse import quote, urlencode, urlsplit
-from urllib.request import ProxyHandler, Request, build_opener
+
+lazy import aiohttp
 
 from roost.cli.doctor.findings import Finding, broken, check_metrics, check_scraped
 from roost.cluster.redaction import without_secrets
+from roost.service.http.proxies import proxy_from_environment
 from roost.service.process.addresses import is_loopback_host
 from roost.service.process.deployment import Deployment, deployment
+lazy from roost.service.http.client import ALL_REDIRECTS, HttpClient, Reply
 
 GRAFANA_TOKEN_VARIABLE: Final = "GRAFANA_SERVICE_ACCOUNT_TOKEN"  # the variable that Grafana's own tools use  # noqa: S105  # a variable name
-QUERY_ERRORS: Final = (OSError, ValueError, KeyError, TypeError, AttributeError, HTTPException)  # no response, or a malformed one
+QUERY_ERRORS: Final = (OSError, ValueError, KeyError, TypeError, AttributeError)  # no response, or a malformed one
 BUILD_INFO_METRIC: Final = "roost_build_info"
 _PROXIES: Final = ("http://prometheus-proxy:9090", "http://grafana-proxy:3000")
 _INSIDE_COMPOSE: Final = f"under Compose, run `docker compose exec gateway roost doctor --prometheus {_PROXIES[0]} --grafana {_PROXIES[1]}`"
+
+
+class HTTPError(OSError):
+    """Prometheus, Grafana or a proxy has responded with an error status."""
+
+    def __init__(self, reply: Reply) -> None:
+        super().__init__(f"HTTP Error {reply.status}: {reply.response.reason}")
+        self.code = reply.status
+        self.headers = reply.response.headers
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,21 +42,21 @@ class Monitor:
     token: str = ""
 
     def read(self, path: str) -> Any:
-        if "@" in self.url:  # urllib would look all of it up as a host's name
+        if "@" in self.url:
             raise ValueError("its URL may not have a user or a password")
-        request = Request(self.url.rstrip("/") + path)  # noqa: S310  # the URL comes from the operator
-        if self.token:
-            request.add_unredirected_header("Authorization", f"Bearer {self.token}")
         # A proxy cannot reach a Compose service, or this machine's loopback.
         host = urlsplit(self.url).hostname or ""
         is_direct = "." not in host or is_loopback_host(host)
-        opener = build_opener(ProxyHandler({} if is_direct else None))
+        proxy_for = None if is_direct else partial(proxy_from_environment, environment=os.environ)
+        headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        client = HttpClient(headers, timeout_s=self.timeout_s, tls=ssl.create_default_context, proxy_for=proxy_for, redirects=ALL_REDIRECTS)
         try:
-            with opener.open(request, timeout=self.timeout_s) as response:
-                return json.loads(response.read())
-        except HTTPError as error:
-            error.close()  # an HTTPError holds its connection open
-            raise
+            reply = client.call_blocking("GET", self.url.rstrip("/") + path)
+        except aiohttp.ClientError as error:
+            raise OSError(str(error)) from error
+        if reply.status >= 300:
+            raise HTTPError(reply)
+        return json.loads(reply.body)
 
     def series(self, expression: str, prefix: str = "") -> list[dict[str, str]]:
         """Run an instant query and return each series' labels. `prefix` is the path before /api/v1."""

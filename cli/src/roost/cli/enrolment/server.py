@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
-import h11
+lazy from starlette.requests import ClientDisconnect, Request
+lazy from starlette.responses import Response
+lazy from starlette.types import Receive, Scope, Send
 
 from roost.cli.enrolment import messages
 from roost.cli.enrolment.errors import EnrolmentRejected
@@ -20,8 +22,8 @@ from roost.cli.enrolment.issuer import CertificateIssuer
 from roost.cli.enrolment.messages import MAX_BODY_BYTES, JsonRecord, RejectionResponse
 from roost.cli.runner import print_stderr
 from roost.service.process.addresses import family_of
+lazy from roost.service.http.server import HttpConnection, http_config, read_body
 
-MAX_HEADER_BYTES: Final = 8192
 ACCEPT_RETRY_S: Final = 0.1
 _PATHS: Final = (messages.AUTHORITY_PATH, messages.JOIN_PATH, messages.RENEW_PATH, messages.REVOCATIONS_PATH)
 
@@ -51,6 +53,7 @@ class EnrolmentServer:
         self._context = context
         self._limits = limits
         self._open: Counter[str] = Counter()
+        self._config = http_config(self._application, limits.timeout_s)
 
     async def serve(self, listener: socket.socket) -> None:
         """Accept connections until cancelled. A connection over a limit is closed before the TLS handshake."""
@@ -71,27 +74,30 @@ class EnrolmentServer:
                 await asyncio.sleep(0)  # `sock_accept` does not yield while connections are queued
 
     async def _serve_connection(self, connection: socket.socket, source: str) -> None:
-        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(MAX_BODY_BYTES)
-        transport = None
+        """Count a connection until its requests have ended too, so that a client cannot skip the delay of a rejection by leaving."""
         try:
             with suppress(OSError):  # includes timeouts and TLS errors
                 async with asyncio.timeout(self._limits.timeout_s):
-                    protocol = asyncio.StreamReaderProtocol(reader)
-                    transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, ssl=self._context)
-                    transport.write(_encode(*await self._respond(reader, source)))
-                    while await reader.read(MAX_BODY_BYTES):  # closing with unread input would reset the connection and lose the response
-                        pass
+                    http = HttpConnection(self._config)
+                    await asyncio.get_running_loop().connect_accepted_socket(lambda: http, connection, ssl=self._context)
+                    await http.wait_closed()
         finally:
-            if transport is not None:
-                transport.abort()
             self._open -= Counter([source])
 
-    async def _respond(self, reader: asyncio.StreamReader, source: str) -> tuple[int, JsonRecord]:
+    async def _application(self, scope: Scope, receive: Receive, send: Send) -> None:
+        with suppress(ClientDisconnect):
+            status, record = await self._respond(Request(scope, receive))
+            await Response(record.model_dump_json(), status, media_type="application/json")(scope, receive, send)
+
+    async def _respond(self, request: Request) -> tuple[int, JsonRecord]:
+        path, source = request.scope["path"], request.scope["client"][0].removeprefix("::ffff:")
+        if request.method != "POST" or path not in _PATHS:
+            return HTTPStatus.NOT_FOUND, RejectionResponse(reason=EnrolmentRejected.reason, message="this port serves only `roost join`")
+        if (body := await read_body(request, MAX_BODY_BYTES)) is None:
+            message = f"the body exceeds {MAX_BODY_BYTES} bytes"
+            return HTTPStatus.CONTENT_TOO_LARGE, RejectionResponse(reason=EnrolmentRejected.reason, message=message)
         try:
-            path, body = await _read_request(reader)
             return HTTPStatus.OK, await asyncio.to_thread(self._decide, path, body, source)
-        except h11.RemoteProtocolError as error:
-            return error.error_status_hint, RejectionResponse(reason=EnrolmentRejected.reason, message=str(error)[:200])
         except EnrolmentRejected as rejection:
             await asyncio.sleep(self._limits.rejection_delay_s)
             status = HTTPStatus.BAD_REQUEST if type(rejection) is EnrolmentRejected else HTTPStatus.FORBIDDEN
@@ -111,28 +117,3 @@ class EnrolmentServer:
 
 class _IssuerFailed(Exception):
     """An internal error, such as a full disk, occurred while handling a certificate request. `__cause__` has the details."""
-
-
-async def _read_request(reader: asyncio.StreamReader) -> tuple[str, bytes]:
-    """Read one HTTP request and return its path and body. Raises h11.RemoteProtocolError with the status to send."""
-    parser, path, body = h11.Connection(h11.SERVER, MAX_HEADER_BYTES), "", b""
-    while not isinstance(event := parser.next_event(), h11.EndOfMessage):
-        if isinstance(event, h11.Request):
-            path = event.target.decode("latin-1")
-            if event.method != b"POST" or path not in _PATHS:
-                raise h11.RemoteProtocolError("this port serves only `roost join`", HTTPStatus.NOT_FOUND)
-        elif isinstance(event, h11.Data):
-            body += event.data
-            if len(body) > MAX_BODY_BYTES:
-                raise h11.RemoteProtocolError(f"the body exceeds {MAX_BODY_BYTES} bytes", HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-        elif event is h11.NEED_DATA:
-            parser.receive_data(await reader.read(MAX_HEADER_BYTES))
-        else:
-            raise ConnectionResetError
-    return path, body
-
-
-def _encode(status: int, response: JsonRecord) -> bytes:
-    body = response.model_dump_json().encode()
-    head = f"HTTP/1.1 {status:d} {HTTPStatus(status).phrase}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n"
-    return f"{head}Connection: close\r\n\r\n".encode() + body

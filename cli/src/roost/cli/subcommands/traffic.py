@@ -19,7 +19,7 @@ from roost.cli.traffic.gateway import GatewayCaller
 from roost.cli.traffic.generator import Traffic, TrafficCounts, TrafficOptions, TrafficTarget, models_that_fit
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CacheResult
-lazy from roost.cli.traffic.conversations import ChatCaller, http_client  # httpx would slow down `roost --help`
+lazy from roost.cli.traffic.conversations import chat_caller  # httpx would slow down `roost --help`
 
 PROGRESS_INTERVAL_S = 10.0  # progress interval on stderr
 
@@ -95,8 +95,7 @@ async def _connected(connection: Connection, gateway: str) -> AsyncIterator[tupl
     The client calls `gateway` if one is given, and otherwise calls the cluster directly.
     """
     if gateway.startswith(("http://", "https://")):
-        async with http_client(gateway, connection.tls, os.environ.get("ROOST_API_KEY", "").strip()) as http:
-            chats = ChatCaller(http)
+        async with chat_caller(gateway, connection.tls, os.environ.get("ROOST_API_KEY", "").strip()) as chats:
             yield chats, await chats.default_models()
     elif gateway:
         async with connection.channel(gateway) as channel:

@@ -6,11 +6,11 @@ the workers have.
 
 import json
 from collections import Counter, defaultdict, deque
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Final
 
-import httpx
+lazy import aiohttp
 
 from roost.cli.traffic.generator import ChatFailed
 from roost.cluster.errors import InvalidField
@@ -19,6 +19,7 @@ from roost.cluster.worker_state import CacheResult
 from roost.flow.stream_events import Completed, FinishReason, Timings, Usage
 from roost.gateway.text_client import Token
 from roost.service.tls import TlsFiles
+lazy from roost.service.http.client import HttpClient, check_status, parse_url, trusted_certificates
 
 TURNS: Final = 4  # of one chat
 CHATS_PER_MODEL: Final = 2  # these take turns; concurrent requests start more
@@ -30,12 +31,13 @@ _SYSTEM_PROMPT: Final = " ".join(f"Rule {number}: continue the story in one shor
 Chat = list[dict[str, str]]
 
 
-def http_client(url: str, tls: TlsFiles | None, api_key: str) -> httpx.AsyncClient:
-    """Open a client for the gateway at `url`. Without `api_key`, it sends the token of `tls`. Raises InvalidField."""
+@asynccontextmanager
+async def chat_caller(url: str, tls: TlsFiles | None, api_key: str) -> AsyncIterator[ChatCaller]:
+    """Open a caller of the gateway at `url`. Without `api_key`, it sends the token of `tls`. Raises InvalidField."""
     files = tls or TlsFiles()
     if tls is not None:  # as for gRPC, these files turn TLS on, so that a token never travels in plain text
         url = url.replace("http://", "https://", 1)
-    context = httpx.create_ssl_context()
+    context = trusted_certificates()
     try:
         if files.authority is not None:
             context.load_verify_locations(files.authority)
@@ -43,22 +45,21 @@ def http_client(url: str, tls: TlsFiles | None, api_key: str) -> httpx.AsyncClie
             context.load_cert_chain(files.certificate, files.key)
         if files.token is not None and not api_key:
             api_key = files.token.read_text("utf-8-sig").strip()
-        return httpx.AsyncClient(
-            base_url=url.rstrip("/").removesuffix("/v1"),
-            headers={"authorization": f"Bearer {api_key}"} if api_key else {},
-            verify=context,
-            timeout=CALL_TIMEOUT_S,
-            limits=httpx.Limits(max_connections=None),
-            trust_env=False,
-        )
-    except (OSError, ValueError, httpx.InvalidURL) as error:
+        parse_url(url)
+    except (OSError, ValueError) as error:
         raise InvalidField("gateway", f"cannot be called with this URL, key and TLS files: {error}") from error
+    if not (api_key.isascii() and api_key.isprintable()):
+        raise InvalidField("gateway", "cannot be called with this key, which has characters that no key has")
+    headers = {"authorization": f"Bearer {api_key}"} if api_key else {}
+    async with HttpClient(headers, timeout_s=CALL_TIMEOUT_S, tls=lambda: context) as http:
+        yield ChatCaller(http, url.rstrip("/").removesuffix("/v1"))
 
 
 class ChatCaller:
     """Holds the open chats of each model, on a client that the caller owns."""
 
-    def __init__(self, http: httpx.AsyncClient) -> None:
+    def __init__(self, http: HttpClient, url: str) -> None:
+        self._url = url
         self._http = http
         self._idle: defaultdict[str, deque[Chat]] = defaultdict(deque)
         self._running: Counter[str] = Counter()
@@ -67,19 +68,19 @@ class ChatCaller:
     async def models(self) -> tuple[str, ...]:
         """Return the gateway's model names. Raises InvalidField if no gateway responds, or ChatFailed."""
         try:
-            response = await self._http.get("/v1/models")
-            if response.status_code == httpx.codes.UNAUTHORIZED:
+            reply = await self._http.call("GET", f"{self._url}/v1/models")
+            if reply.status == 401:
                 raise InvalidField("gateway", "needs a valid API key; set ROOST_API_KEY")
-            return tuple(model["id"] for model in _parse(response.text)["data"])
-        except (httpx.HTTPError, ValueError, KeyError) as error:
-            why = f"no gateway answers at {self._http.base_url} ({error}); give its HTTP port, by default 8080"
+            return tuple(model["id"] for model in _parse(reply.body)["data"])
+        except (aiohttp.ClientError, ValueError, KeyError) as error:
+            why = f"no gateway answers at {self._url} ({error}); give its HTTP port, by default 8080"
             raise InvalidField("gateway", why) from error
 
     async def default_models(self) -> tuple[str, ...]:
         """Return the small built-in models if the gateway serves them, and otherwise all that it lists. Raises as `models` does."""
         listed = await self.models()
-        with suppress(httpx.HTTPError):
-            if (await self._http.get(f"/v1/models/{SMALL_MODELS[-1]}")).is_success:
+        with suppress(aiohttp.ClientError):
+            if (await self._http.call("GET", f"{self._url}/v1/models/{SMALL_MODELS[-1]}")).status == 200:
                 return SMALL_MODELS
         return listed
 
@@ -96,7 +97,7 @@ class ChatCaller:
                     if isinstance(event, Token):
                         text += event.text
                     yield event
-        except (httpx.HTTPError, ValueError) as error:
+        except (aiohttp.ClientError, ValueError) as error:
             raise ChatFailed("NO_RESPONSE", str(error)) from error
         finally:
             self._running[model] -= 1
@@ -112,23 +113,23 @@ class ChatCaller:
         if model not in self._to_free or self._running[model]:
             return
         self._to_free.remove(model)
-        with suppress(httpx.HTTPError):  # the turn itself has succeeded
-            await self._http.post("/api/generate", json={"model": model, "keep_alive": 0})
+        with suppress(aiohttp.ClientError):  # the turn itself has succeeded
+            await self._http.call("POST", f"{self._url}/api/generate", json_body={"model": model, "keep_alive": 0})
 
     async def _stream(self, model: str, chat: Chat, max_tokens: int, timeout_s: float) -> AsyncGenerator[Token | Completed]:
         body = {"model": model, "messages": chat, "max_tokens": max_tokens, "stream": True, "stream_options": {"include_usage": True}}
         headers = {"x-roost-timeout": str(timeout_s)}
         usage = Usage()
         index = 0
-        request = self._http.stream("POST", "/v1/chat/completions", json=body, headers=headers, timeout=timeout_s + CALL_TIMEOUT_S)
-        async with request as response:
-            if not response.is_success:
-                _parse((await response.aread()).decode())
-                response.raise_for_status()
-            async for line in response.aiter_lines():
-                if not line.startswith("data: {"):
+        url = f"{self._url}/v1/chat/completions"
+        async with await self._http.send("POST", url, json_body=body, headers=headers, timeout_s=timeout_s + CALL_TIMEOUT_S) as response:
+            if response.status != 200:
+                _parse(await response.read())
+                check_status(response)
+            async for line in response.content:
+                if not line.startswith(b"data: {"):
                     continue
-                chunk = _parse(line.removeprefix("data: "))
+                chunk = _parse(line.removeprefix(b"data: "))
                 if counts := chunk.get("usage"):
                     usage = Usage(counts["prompt_tokens"], counts["completion_tokens"])
                 for choice in chunk.get("choices", ()):
@@ -142,7 +143,7 @@ class ChatCaller:
         yield Completed(reason, usage, Timings(), cache)
 
 
-def _parse(text: str) -> dict[str, Any]:
+def _parse(text: bytes) -> dict[str, Any]:
     """Parse a response or one of its events. Raises ValueError, or ChatFailed if it holds an error."""
     document = dict(table(json.loads(text)))
     if error := table(document.get("error")):

@@ -1,17 +1,15 @@
-"""Pass the console's management requests from its HTTP threads to a gateway's JSON routes."""
+"""Pass the console's management requests from the metrics port's event loop to a gateway's JSON routes."""
 
 import asyncio
-import threading
 from collections.abc import Callable, Coroutine, Mapping
-from concurrent.futures import CancelledError
 from typing import Final, NamedTuple
 
-from roost.cluster.errors import NoCapacity, ServerStopping
-from roost.console.snapshot_cache import start_in_loop
+from roost.cluster.errors import NoCapacity
+from roost.console.snapshot_cache import result_of, start_in_loop
 from roost.service.auth.callers import Caller
 
 MAX_BODY_BYTES: Final = 128 * 1024
-MAX_RUNNING: Final = 32  # each has a thread, and a load can take minutes
+MAX_RUNNING: Final = 32  # a load can take minutes
 
 
 class AdminCall(NamedTuple):
@@ -36,20 +34,19 @@ Respond = Callable[[AdminCall], Coroutine[object, object, AdminReply]]
 
 
 class AdminRelay:
-    """Create it in the event loop, and call it from other threads."""
+    """Create it in the gateway's event loop, and call it from another."""
 
     def __init__(self, respond: Respond) -> None:
         self._respond = respond
         self._loop = asyncio.get_running_loop()
-        self._slots = threading.BoundedSemaphore(MAX_RUNNING)
+        self._running = 0
 
-    def __call__(self, call: AdminCall) -> AdminReply:
+    async def __call__(self, call: AdminCall) -> AdminReply:
         """Run the request. Raises NoCapacity or ServerStopping."""
-        if not self._slots.acquire(blocking=False):
+        if self._running >= MAX_RUNNING:
             raise NoCapacity(f"the console is already running {MAX_RUNNING} commands", 1.0)
+        self._running += 1
         try:
-            return start_in_loop(self._loop, self._respond(call)).result()
-        except CancelledError:
-            raise ServerStopping("this process") from None
+            return await result_of(start_in_loop(self._loop, self._respond(call)))
         finally:
-            self._slots.release()
+            self._running -= 1

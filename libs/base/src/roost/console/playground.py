@@ -5,33 +5,33 @@ Only a gateway has a playground, because only a gateway enforces the API's limit
 
 import asyncio
 import json
-import queue
-import threading
-from collections.abc import AsyncGenerator, Generator, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing, suppress
 from typing import Final, NamedTuple, Protocol
-from wsgiref.types import WSGIEnvironment
+
+lazy from starlette.requests import ClientDisconnect, Request
 
 from roost.cluster.chat import ChatMessage
-from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, RoostError, ServerStopping
+from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, RoostError
 from roost.cluster.names import check_model_name
-from roost.console.snapshot_cache import run_in_loop, start_in_loop
+from roost.console.snapshot_cache import result_of, run_in_loop, start_in_loop
 from roost.console.view_model import Json
 from roost.service.auth import callers
 from roost.service.auth.callers import Caller
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.http_guard import HttpCaller
+from roost.service.telemetry.exposition import SCRAPE_TIMEOUT_S
 from roost.service.telemetry.logs import get_logger
+lazy from roost.service.http.server import read_body
 
 RUN_METHOD: Final = "/roost.api.v1.Inference/Chat"  # a role that may call this method may use the playground, as for the HTTP API
 MAX_BODY_BYTES: Final = 512 * 1024  # a conversation of about 100,000 tokens
-MAX_DISCARDED_BYTES: Final = 4 * MAX_BODY_BYTES  # read of a body that is too large
 MAX_TOKENS: Final = 2048
 MAX_TEMPERATURE: Final = 2
 MAX_RESPONSE_BYTES: Final = 1024 * 1024  # of all events of one prompt; bounds the queue if a model server ignores `max_tokens`
-MAX_RUNNING: Final = 8  # each running prompt has a thread
+MAX_RUNNING: Final = 8
 MAX_LISTED_MODELS: Final = 1000
-KEEPALIVE_S: Final = 0.25  # only a failed write reveals that the browser has stopped a prompt that has no tokens yet
+KEEPALIVE_S: Final = 0.25  # the key of a prompt that has no tokens yet is checked this often
 
 
 class PlaygroundPrompt(NamedTuple):
@@ -60,54 +60,54 @@ class PlaygroundBackend(Protocol):
 
 
 class PlaygroundRelay:
-    """Connects the console's HTTP threads to a PlaygroundBackend. Create it in the event loop; call it from other threads."""
+    """Connects the console to a PlaygroundBackend. Create it in the backend's event loop, and call it from another."""
 
     def __init__(self, backend: PlaygroundBackend) -> None:
         self._backend = backend
         self._loop = asyncio.get_running_loop()
-        self._slots = threading.BoundedSemaphore(MAX_RUNNING)
+        self._running = 0
         self.max_body_bytes = min(MAX_BODY_BYTES, backend.max_body_bytes)
 
-    def models(self, caller: Caller, *, only_chat: bool = False) -> Sequence[str]:
+    async def models(self, caller: Caller, *, only_chat: bool = False) -> Sequence[str]:
         """Return the names of the models that the caller may use. Raises RoostError."""
 
         async def as_caller() -> Sequence[str]:
             callers.caller.set(caller)  # in this task's own context
             return await self._backend.models(only_chat=only_chat)
 
-        return run_in_loop(self._loop, as_caller())
+        return await run_in_loop(self._loop, as_caller())
 
-    def form(self, caller: Caller) -> bytes:
+    async def form(self, caller: Caller) -> bytes:
         """Return the model names and size limits for the web console's prompt form, as JSON. Raises RoostError."""
-        models = self.models(caller, only_chat=True)
+        models = await self.models(caller, only_chat=True)
         return json.dumps({"models": models[:MAX_LISTED_MODELS], "max_tokens": MAX_TOKENS, "max_bytes": self.max_body_bytes}).encode()
 
-    def run(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes]:
+    async def run(self, prompt: PlaygroundPrompt, caller: Caller) -> AsyncGenerator[bytes]:
         """Yield a prompt's events as JSON, and b"" after each KEEPALIVE_S without one. Close the generator to cancel the prompt.
 
         Raises RoostError, including NoCapacity if MAX_RUNNING prompts are running.
         """
-        if not self._slots.acquire(blocking=False):
+        if self._running >= MAX_RUNNING:
             raise NoCapacity(f"the playground is already running {MAX_RUNNING} prompts", 1.0)
-        try:
-            yield from self._relay(prompt, caller)
-        finally:
-            self._slots.release()
+        events = asyncio.Queue[bytes | None]()
+        loop = asyncio.get_running_loop()
 
-    def _relay(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes]:
-        events: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        future = start_in_loop(self._loop, self._produce(prompt, caller, events))
-        future.add_done_callback(lambda _: events.put(None))
+        def put(event: bytes | None) -> None:
+            with suppress(RuntimeError):  # the metrics port has closed
+                loop.call_soon_threadsafe(events.put_nowait, event)
+
+        future = start_in_loop(self._loop, self._produce(prompt, caller, put))
+        future.add_done_callback(lambda _: put(None))
+        self._running += 1
         try:
-            while (event := _next_event(events)) is not None:
+            while (event := await _next_event(events)) is not None:
                 yield event
-            if future.cancelled():
-                raise ServerStopping("this process")
-            future.result()
+            await result_of(future)
         finally:
+            self._running -= 1
             future.cancel()
 
-    async def _produce(self, prompt: PlaygroundPrompt, caller: Caller, events: queue.SimpleQueue[bytes | None]) -> None:
+    async def _produce(self, prompt: PlaygroundPrompt, caller: Caller, put: Callable[[bytes], None]) -> None:
         callers.caller.set(caller)  # in this task's own context; the caller's tenant determines the limits
         size_bytes = 0
         async with aclosing(self._backend.run(prompt)) as generation:
@@ -116,13 +116,13 @@ class PlaygroundRelay:
                 size_bytes += len(encoded)
                 if size_bytes > MAX_RESPONSE_BYTES:
                     raise InvalidField("max_tokens", f"the response exceeds the playground's {MAX_RESPONSE_BYTES} bytes; use the API")
-                events.put(encoded)
+                put(encoded)
 
 
-def _next_event(events: queue.SimpleQueue[bytes | None]) -> bytes | None:
+async def _next_event(events: asyncio.Queue[bytes | None]) -> bytes | None:
     try:
-        return events.get(timeout=KEEPALIVE_S)
-    except queue.Empty:
+        return await asyncio.wait_for(events.get(), KEEPALIVE_S)
+    except TimeoutError:
         return b""
 
 
@@ -139,10 +139,10 @@ def check_reachable(browser: HttpCaller, config: AccessConfig) -> None:
         )
 
 
-def check_same_origin(environ: WSGIEnvironment) -> None:
+def check_same_origin(request: Request) -> None:
     """Prevent cross-site request forgery: raise NotAllowed if a page of another origin sent the request."""
-    site, origin = environ.get("HTTP_SEC_FETCH_SITE"), environ.get("HTTP_ORIGIN")
-    origin_matches = origin is None or origin.partition("://")[2] == environ.get("HTTP_HOST")  # for browsers that send no Sec-Fetch-Site
+    site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
+    origin_matches = origin is None or origin.partition("://")[2] == request.headers.get("host")  # for browsers without Sec-Fetch-Site
     if not (origin_matches if site is None else site == "same-origin"):
         raise NotAllowed("a page of another origin", "use the console: call the gateway's API instead")
 
@@ -154,19 +154,14 @@ def log_denial(method: str, browser: HttpCaller, error: RoostError) -> None:
     get_logger().warning("call_refused", method=method, caller=caller, peer=browser.address)
 
 
-def read_body(environ: WSGIEnvironment, max_bytes: int) -> bytes:
-    """Read the body of a playground request. Raises InvalidField if it exceeds `max_bytes`.
-
-    Call it before any rejection: closing a connection with unread data resets it, and the client may then miss the response.
-    """
-    length = environ.get("CONTENT_LENGTH", "")
-    size_bytes = int(length) if length.isdecimal() and len(length) < 20 else 0
+async def checked_body(request: Request, max_bytes: int) -> bytes:
+    """Read the body of a request to the console. Raises InvalidField if it is late, or exceeds `max_bytes`."""
     try:
-        body: bytes = environ["wsgi.input"].read(min(size_bytes, MAX_DISCARDED_BYTES))
-    except OSError as error:
+        body = await asyncio.wait_for(read_body(request, max_bytes), SCRAPE_TIMEOUT_S)
+    except (TimeoutError, ClientDisconnect) as error:
         raise InvalidField("body", "did not arrive in time") from error
-    if size_bytes > max_bytes:
-        raise InvalidField("body", f"has {size_bytes} bytes; at most {max_bytes} are allowed. Use the API for longer prompts")
+    if body is None:
+        raise InvalidField("body", f"has more than {max_bytes} bytes. Use the API for longer prompts")
     return body
 
 
@@ -184,7 +179,7 @@ def parse_prompt(body: bytes, content_type: str) -> PlaygroundPrompt:
     except ValueError, RecursionError:
         fields = None
     if not isinstance(fields, dict):
-        raise InvalidField("body", "must be a JSON object, sent with a Content-Length")
+        raise InvalidField("body", "must be a JSON object")
     model, text, max_tokens, is_chat = fields.get("model"), fields.get("prompt"), fields.get("max_tokens"), fields.get("chat", True)
     if not isinstance(model, str):
         raise InvalidField("model", "is required, as a string")

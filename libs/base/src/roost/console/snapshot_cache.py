@@ -1,15 +1,14 @@
-"""Share one cluster snapshot among all console viewers, bridging the HTTP threads and the event loop.
+"""Share one cluster snapshot among all console viewers, bridging the event loops of the metrics port and of the service.
 
-The event loop only collects references. The refresh interval adapts so that rendering takes about 1% of the process's time, whatever the
+The service only collects references. The refresh interval adapts so that rendering takes about 1% of the process's time, whatever the
 cluster's size and the number of viewers. Without viewers, no work is done.
 """
 
 import asyncio
-import threading
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping
-from concurrent.futures import CancelledError, Future
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from concurrent.futures import Future
 from dataclasses import replace
 from json import dumps
 from typing import Final, NamedTuple
@@ -29,7 +28,7 @@ REFRESH_S: Final = 1.0
 IDLE_FACTOR: Final = 100  # the refresh interval is at least this many times the rendering time
 MAX_EVENTS: Final = 50
 SOURCE_TIMEOUT_S: Final = 5.0
-MAX_VIEWERS: Final = 32  # each viewer has a thread, and may have its own scope
+MAX_VIEWERS: Final = 32  # each may have its own scope
 
 
 class ConsoleEvent(NamedTuple):
@@ -96,16 +95,16 @@ def _model_changes(previous: ConsoleWorker, worker: ConsoleWorker) -> Iterator[t
 
 
 class SnapshotCache:
-    """Caches cluster snapshots and their JSON for the web console. Create it in the event loop of `source`; call it from other threads."""
+    """Caches cluster snapshots and their JSON for the web console. Create it in the event loop of `source`; call it from another."""
 
     def __init__(self, source: ConsoleSource, constants: Mapping[str, Json]) -> None:
         """Serve the cluster state from `source`. `constants` are JSON fields to add to every update that a browser receives."""
         self._constants = constants
         self._source = source
         self._loop = asyncio.get_running_loop()
-        self._lock = threading.Lock()
+        self._lock = asyncio.Lock()
         self._watchers = 0
-        self._closing = threading.Event()
+        self._is_closed = False
         self._snapshot: ConsoleSnapshot | None = None
         self._diff_base: ConsoleSnapshot | None = None  # the snapshot that the next one is diffed against
         self._refreshed_at = -REFRESH_S
@@ -114,33 +113,31 @@ class SnapshotCache:
         self._frames: dict[tuple[Scope, bool, Visible], bytes] = {}
         self._events: deque[ConsoleEvent] = deque(maxlen=MAX_EVENTS)
 
-    def watch(self, scope: Scope, *, with_requests: bool, models: Callable[[], Visible] = lambda: None) -> Generator[bytes]:
+    async def watch(self, scope: Scope, *, with_requests: bool, models: Callable[[], Awaitable[Visible]]) -> AsyncGenerator[bytes]:
         """Yield the web console's data as JSON, or an error, at each refresh until the process stops. Close the generator to disconnect.
 
         `with_requests` includes the recent requests, and `models` returns the models to show. Raises NoCapacity for too many viewers.
         """
-        with self._lock:
-            if self._watchers >= MAX_VIEWERS:
-                raise NoCapacity(f"{MAX_VIEWERS} consoles are open already", REFRESH_S)
-            self._watchers += 1
+        if self._watchers >= MAX_VIEWERS:
+            raise NoCapacity(f"{MAX_VIEWERS} consoles are open already", REFRESH_S)
+        self._watchers += 1
         try:
-            while not self._closing.is_set():
+            while not self._is_closed:
                 try:
-                    yield self.frame(scope, with_requests=with_requests, models=models())
+                    yield await self.frame(scope, with_requests=with_requests, models=await models())
                 except RoostError as error:
                     yield dumps({"problem": str(error)}).encode()
-                self._closing.wait(max(PAUSE_S, self._refreshed_at + self._interval_s - time.monotonic()))
+                await asyncio.sleep(max(PAUSE_S, self._refreshed_at + self._interval_s - time.monotonic()))
         finally:
-            with self._lock:
-                self._watchers -= 1
-                if not self._watchers:
-                    self._diff_base = None  # do not report changes made while there was no viewer
+            self._watchers -= 1
+            if not self._watchers:
+                self._diff_base = None  # do not report changes made while there was no viewer
 
-    def frame(self, scope: Scope, *, with_requests: bool, models: Visible = None) -> bytes:
+    async def frame(self, scope: Scope, *, with_requests: bool, models: Visible = None) -> bytes:
         """Return the JSON that the web console displays now for the workers in `scope`. Raises RoostError."""
-        with self._lock:
+        async with self._lock:
             if time.monotonic() >= self._refreshed_at + self._interval_s:
-                self._refresh()
+                await self._refresh()
             if self._snapshot is None:
                 raise NoCapacity("the cluster state is unavailable", REFRESH_S)
             snapshot, key = self._snapshot, (scope, with_requests, models)
@@ -150,22 +147,27 @@ class SnapshotCache:
                 self._frames[key] = self._timed(lambda: self._render(snapshot, scope, models, with_requests=with_requests))
             return self._frames[key]
 
-    def explain(self, request_id: str) -> bytes:
+    async def explain(self, request_id: str) -> bytes:
         """Return the scheduler's logged routing decisions for one request as JSON. Raises RoostError."""
-        records = run_in_loop(self._loop, self._source.explain(request_id))()
+        records = (await run_in_loop(self._loop, self._source.explain(request_id)))()
         return dumps({"request_id": request_id, "decisions": [_record(record) for record in records]}).encode()
 
     def close(self) -> None:
         """End all viewers' streams."""
-        self._closing.set()
+        self._is_closed = True
 
-    def _refresh(self) -> None:
+    async def _refresh(self) -> None:
         """Take a new cluster snapshot for the console. If that raises RoostError, there is no snapshot until the next refresh."""
         self._snapshot = None
         self._frames.clear()
         self._interval_s, self._worked_s = max(REFRESH_S, IDLE_FACTOR * self._worked_s), 0.0
         self._refreshed_at = time.monotonic()
-        snapshot = self._snapshot = self._timed(run_in_loop(self._loop, self._source.capture()))
+        try:
+            captured = await run_in_loop(self._loop, self._source.capture())
+        except asyncio.CancelledError:  # this viewer has left, so the next one must refresh
+            self._refreshed_at = -self._interval_s
+            raise
+        snapshot = self._snapshot = self._timed(captured)
         before, self._diff_base = self._diff_base, snapshot
         if before is not None:
             self._events.extend(self._timed(lambda: tuple(diff_snapshots(before, snapshot))))
@@ -198,13 +200,22 @@ def start_in_loop[T](loop: asyncio.AbstractEventLoop, coroutine: Coroutine[objec
         raise ServerStopping("this process") from error
 
 
-def run_in_loop[T](loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, object, T]) -> T:
-    """Run a coroutine in the event loop from another thread, and return its result. Raises RoostError, also on a timeout."""
-    future = start_in_loop(loop, coroutine)
+async def result_of[T](future: Future[T]) -> T:
+    """Wait for a coroutine that `start_in_loop` has started. Raises ServerStopping if its own event loop has cancelled it."""
     try:
-        return future.result(SOURCE_TIMEOUT_S)
-    except (TimeoutError, CancelledError) as error:
-        future.cancel()
+        return await asyncio.wrap_future(future)
+    except asyncio.CancelledError:
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise
+        raise ServerStopping("this process") from None
+
+
+async def run_in_loop[T](loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, object, T]) -> T:
+    """Run a coroutine in the service's event loop, and return its result. Raises RoostError, also on a timeout."""
+    try:
+        async with asyncio.timeout(SOURCE_TIMEOUT_S):
+            return await result_of(start_in_loop(loop, coroutine))
+    except (TimeoutError, ServerStopping) as error:
         raise NoCapacity(f"the scheduler did not respond within {SOURCE_TIMEOUT_S:g} s", REFRESH_S) from error
 
 

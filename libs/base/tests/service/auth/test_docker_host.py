@@ -3,6 +3,7 @@
 import socket
 
 import pytest
+from starlette.requests import Request
 
 from roost.service.auth.docker_host import VARIABLE, find_host_addresses
 from roost.service.auth.guard import AccessConfig
@@ -36,10 +37,11 @@ def test_docker_desktop_has_a_second_router(root):
 
 
 @pytest.mark.parametrize(
-    ("change", "is_local"),
-    [({}, True), ({"REMOTE_ADDR": NEIGHBOUR}, False), ({"HTTP_X_FORWARDED_FOR": "10.0.0.9"}, False)],
+    ("address", "headers", "is_local"),
+    [(ROUTER, [], True), (NEIGHBOUR, [], False), (ROUTER, [(b"x-forwarded-for", b"10.0.0.9")], False)],
 )
-def test_a_browser_on_the_host_is_local_but_no_operator(change, is_local):
+def test_a_browser_on_the_host_is_local_but_no_operator(address, headers, is_local):
     guard = HttpGuard(AccessConfig(host_addresses=frozenset({ROUTER})))
-    browser = guard.caller_of({"REMOTE_ADDR": ROUTER, "HTTP_HOST": "127.0.0.1:9180"} | change)
+    scope = {"type": "http", "client": (address, 0), "server": (ROUTER, 0), "state": {}}
+    browser = guard.caller_of(Request(scope | {"headers": [(b"host", b"127.0.0.1:9180"), *headers]}))
     assert (browser.is_local, guard.identify(browser).role) == (is_local, Role.CLIENT)

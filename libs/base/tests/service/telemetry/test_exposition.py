@@ -4,7 +4,7 @@ import socket
 import ssl
 import struct
 import urllib.request
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 
@@ -79,6 +79,34 @@ def test_a_disconnect_before_the_request_is_not_an_error(registry: CollectorRegi
                 )  # closes with a reset, as many port checks do
         fetch(exposition.port)
     assert capfd.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    "head",
+    [b"HTTP/1.0\r\n", b"HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade, close\r\nUpgrade: h2c\r\n"],
+    ids=["1.0", "upgrade"],
+)
+def test_old_clients_and_those_that_offer_an_upgrade_get_the_metrics(registry: CollectorRegistry, head: bytes) -> None:
+    Counter("roost_test_total", "For the test.", registry=registry).inc(3)
+    with (
+        serve_metrics(registry, MetricsEndpoint("127.0.0.1")) as exposition,
+        socket.create_connection(("127.0.0.1", exposition.port), HANG_TIMEOUT_S) as client,
+    ):
+        client.sendall(b"GET /metrics " + head + b"\r\n")
+        client.shutdown(socket.SHUT_WR)
+        with client.makefile("rb") as response:
+            assert response.read().count(b"roost_test_total 3.0\n") == 1
+
+
+def test_a_client_that_never_ends_its_request_is_dropped(registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("roost.service.telemetry.exposition.SCRAPE_TIMEOUT_S", 0.05)
+    with (
+        serve_metrics(registry, MetricsEndpoint("127.0.0.1")) as exposition,
+        socket.create_connection(("127.0.0.1", exposition.port), HANG_TIMEOUT_S) as client,
+        suppress(ConnectionResetError),
+    ):
+        client.sendall(b"GET /metrics HTTP/1.1\r\n")
+        assert client.recv(1) == b""
 
 
 def scrape(port: int, folder: Path, token: str = "", certificate: str = "") -> tuple[int, bytes]:

@@ -4,46 +4,42 @@ import asyncio
 import gzip
 import io
 import zlib
-from collections.abc import Iterable
-from concurrent.futures import CancelledError
 from typing import Final, cast
-from wsgiref.types import StartResponse, WSGIEnvironment
 
 import grpc
+from starlette.responses import Response
 
 from roost.client import RoostClient
 from roost.client.transport.channels import CannotConnect
 from roost.cluster.errors import RoostError, UnknownWorker
 from roost.cluster.names import printable
 from roost.service.peer_network import address_for_client
-from roost.service.telemetry.exposition import SCRAPE_TIMEOUT_S, WORKERS_PATH
+from roost.service.telemetry.exposition import SCRAPE_TIMEOUT_S
 from roost.v1.worker_pb2 import GetMetricsRequest
 from roost.v1.worker_pb2_grpc import WorkerStub
 
 MAX_TEXT_BYTES: Final = 64 << 20
-_CONTENT_TYPE: Final = ("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+_HEADERS: Final = {"Content-Type": "text/plain; version=0.0.4; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 
 
 class WorkerMetricsRelay:
-    """A WSGI application for WORKERS_PATH. Create it in the client's event loop, and call it from another thread."""
+    """Responds with a named worker's metrics. Create it in the client's event loop, and call it from that of the metrics port."""
 
     def __init__(self, client: RoostClient) -> None:
         self._client = client
         self._loop = asyncio.get_running_loop()
 
-    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        name = environ["PATH_INFO"].removeprefix(WORKERS_PATH)
+    async def __call__(self, name: str) -> Response:
         try:
             fetching = asyncio.run_coroutine_threadsafe(self._fetch(name), self._loop)
-            status, body = "200 OK", _decompressed(fetching.result(2 * SCRAPE_TIMEOUT_S))
+            status, body = 200, _decompressed(await asyncio.wait_for(asyncio.wrap_future(fetching), 2 * SCRAPE_TIMEOUT_S))
         except UnknownWorker as error:
-            status, body = "404 Not Found", _line(str(error))
+            status, body = 404, _line(str(error))
         except grpc.aio.AioRpcError as error:
-            status, body = "502 Bad Gateway", _line(f"{name}: {error.details()}")
-        except (RoostError, CannotConnect, CancelledError, OSError, EOFError, zlib.error) as error:  # OSError includes a timeout
-            status, body = "502 Bad Gateway", _line(f"{name}: {str(error) or 'no response'}")
-        start_response(status, [_CONTENT_TYPE, ("X-Content-Type-Options", "nosniff")])
-        return [body]
+            status, body = 502, _line(f"{name}: {error.details()}")
+        except (RoostError, CannotConnect, OSError, EOFError, zlib.error) as error:  # OSError includes a timeout
+            status, body = 502, _line(f"{name}: {str(error) or 'no response'}")
+        return Response(body, status, _HEADERS)
 
     async def _fetch(self, name: str) -> bytes:
         channels = self._client.worker_channels

@@ -1,55 +1,54 @@
 """Keep the source of a confined model from redirecting the worker to plain HTTP, or to an address that only its machine can reach.
 
-The hooks run before each request of an httpx client. A name that resolves differently after the check gains nothing, because the target
+The guard runs before each redirect is followed. A name that resolves differently after the check gains nothing, because the target
 must still present a certificate for that name.
 """
 
-import asyncio
 import ipaddress
+import os
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 
-import httpx
+import aiohttp
+
+from roost.service.http.client import ALL_REDIRECTS, HttpClient, parse_url
+from roost.service.http.proxies import proxy_from_environment
 
 
-class RedirectRefused(httpx.RequestError):
+class RedirectRefused(aiohttp.ClientError):
     """A source redirected to an address that a confined model may not use."""
 
 
-def redirect_hooks(url: str, *, is_confined: bool) -> list[Callable[[httpx.Request], None]]:
-    """Return the request hooks for a blocking client whose requests start at `url`."""
-    return [partial(_check, httpx.URL(url))] if is_confined and _is_guarded(url) else []
+def source_client(url: str, timeout_s: float, headers: Mapping[str, str], *, is_confined: bool) -> HttpClient:
+    """Create a client for a model's files at `url`. It uses the environment's proxy, and follows the redirects that the model may take."""
+    return HttpClient(
+        headers,
+        timeout_s=timeout_s,
+        proxy_for=partial(proxy_from_environment, environment=os.environ),
+        redirects=ALL_REDIRECTS,
+        guard=redirect_guard(url, is_confined=is_confined),
+        keeps_cookies=True,  # file hosts set one with their redirect
+    )
 
 
-def async_redirect_hooks(url: str, *, is_confined: bool) -> list[Callable[[httpx.Request], Awaitable[None]]]:
-    """Return the request hooks for an async client whose requests start at `url`."""
-    return [partial(_check_in_thread, httpx.URL(url))] if is_confined and _is_guarded(url) else []
+def redirect_guard(url: str, *, is_confined: bool) -> Callable[[str], None] | None:
+    """Return a blocking check of each URL that a request to `url` is redirected to. It raises RedirectRefused.
+
+    Plain HTTP has none, since no confined entry can name it. It is the worker's own server or hub mirror.
+    """
+    return partial(_check, url) if is_confined and url.lower().startswith("https:") else None
 
 
-def _is_guarded(url: str) -> bool:
-    """Return False for plain HTTP, which no confined entry can name. It is the worker's own server or hub mirror."""
-    return url.lower().startswith("https:")
-
-
-async def _check_in_thread(first: httpx.URL, request: httpx.Request) -> None:
-    if not _is_same_server(first, request.url):
-        await asyncio.to_thread(_check, first, request)
-
-
-def _check(first: httpx.URL, request: httpx.Request) -> None:
-    target = request.url
-    if _is_same_server(first, target):
+def _check(first_url: str, target_url: str) -> None:
+    first, target = parse_url(first_url), parse_url(target_url)
+    if (first.scheme, first.raw_host, first.port) == (target.scheme, target.raw_host, target.port):
         return
-    if target.scheme != "https" or _is_local(target.raw_host.decode()):
+    if target.scheme != "https" or _is_local(target.raw_host or ""):
         raise RedirectRefused(
-            f"it redirects to {target.scheme}://{target.netloc.decode()}, and a distributed entry may not reach plain HTTP, loopback or "
+            f"it redirects to {target.origin()}, and a distributed entry may not reach plain HTTP, loopback or "
             "link-local addresses; put the entry in the workers' own files, or start them with --cluster-models trusted"
         )
-
-
-def _is_same_server(first: httpx.URL, target: httpx.URL) -> bool:
-    return (first.scheme, first.host, first.port) == (target.scheme, target.host, target.port)
 
 
 def _is_local(host: str) -> bool:

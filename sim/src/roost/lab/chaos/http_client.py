@@ -3,10 +3,11 @@
 import json
 from collections.abc import AsyncGenerator
 
-import httpx
+import aiohttp
 
 from roost.cluster.errors import RoostError
 from roost.gateway.text_client import Token
+from roost.service.http.client import HttpClient
 
 
 class HttpRequestFailed(RoostError):
@@ -18,7 +19,8 @@ class HttpRequestFailed(RoostError):
 class CompletionsClient:
     """A client of `/v1/completions`. HTTP streams do not number their tokens, so a lost or repeated token makes the later ones wrong."""
 
-    def __init__(self, http: httpx.AsyncClient) -> None:
+    def __init__(self, http: HttpClient, url: str) -> None:
+        self._url = f"{url}/v1/completions"
         self._http = http
 
     async def generate(self, model: str, prompt: str, *, max_tokens: int, timeout_s: float) -> AsyncGenerator[Token]:
@@ -26,8 +28,9 @@ class CompletionsClient:
         body = {"model": model, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "stream": True}
         index, lines = 0, []
         try:
-            async with self._http.stream("POST", "/v1/completions", json=body, timeout=timeout_s) as response:
-                async for line in response.aiter_lines():
+            async with await self._http.send("POST", self._url, json_body=body, timeout_s=timeout_s) as response:
+                async for raw in response.content:
+                    line = raw.decode().strip()
                     if line == "data: [DONE]":
                         return
                     event = json.loads(line.removeprefix("data: ")) if line.startswith("data: ") else {}
@@ -36,6 +39,6 @@ class CompletionsClient:
                         index += 1
                     elif "choices" not in event:
                         lines.append(line)
-        except httpx.HTTPError as error:
+        except aiohttp.ClientError as error:
             raise HttpRequestFailed(repr(error)) from error
-        raise HttpRequestFailed(f"status {response.status_code} after {index} tokens: {' '.join(lines).strip()[-300:]}")
+        raise HttpRequestFailed(f"status {response.status} after {index} tokens: {' '.join(lines).strip()[-300:]}")

@@ -1,18 +1,19 @@
 """Find the leading coordinator and the etcd leader, and measure how long there was no leader."""
 
 import asyncio
-import json
 import re
-import urllib.request
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import aiohttp
+
 from roost.cli.local.process_specs import COORDINATOR, ETCD_MODULE, ProcessSpec
 from roost.client.client import RoostClient
 from roost.cluster.errors import RoostError
 from roost.service.health_call import check_health
+from roost.service.http.client import HttpClient
 
 HOST: Final = "127.0.0.1"
 SCHEDULER: Final = "roost.v1.Scheduler"  # health service that only the leader reports as serving
@@ -48,17 +49,16 @@ async def wait_for_etcd_leader(specs: Sequence[ProcessSpec]) -> ProcessSpec:
     servers = [spec for spec in specs if spec.module == ETCD_MODULE]
     while True:
         for spec in servers:
-            if await asyncio.to_thread(_is_leading_etcd, spec.ports[0].port):
+            if await _is_leading_etcd(spec.ports[0].port):
                 return spec
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _is_leading_etcd(port: int) -> bool:
-    request = urllib.request.Request(f"http://{HOST}:{port}/v3/maintenance/status", b"{}")
+async def _is_leading_etcd(port: int) -> bool:
     try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=PROBE_TIMEOUT_S) as response:
-            status = json.loads(response.read())
-    except OSError:
+        async with HttpClient(timeout_s=PROBE_TIMEOUT_S) as client:
+            status = (await client.call("POST", f"http://{HOST}:{port}/v3/maintenance/status", json_body={})).json()
+    except aiohttp.ClientError:
         return False
     return bool(status["header"]["member_id"] == status.get("leader"))
 

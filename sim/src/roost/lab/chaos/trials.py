@@ -10,8 +10,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-import httpx
-
 from roost.cli.local.cluster import StartFailed, start, wait_listening
 from roost.cli.local.processes import local_processes
 from roost.cluster.errors import RoostError
@@ -23,6 +21,7 @@ from roost.lab.chaos.core.scenario import ChaosBackend, ChaosScenario, schedule
 from roost.lab.chaos.faults import START_TIMEOUT_S, FaultTarget, inject_faults
 from roost.lab.chaos.http_client import CompletionsClient
 from roost.lab.chaos.leader_watch import LeaderWatch, coordinators_of, send_noop_commands, stale_commands
+from roost.service.http.client import HttpClient
 
 QUIET_S: Final = 1.0  # load before the first fault
 PEAK_S: Final = 5.0  # load at full capacity before an overload, to measure peak throughput
@@ -74,10 +73,11 @@ async def cluster_for(scenario: ChaosScenario) -> AsyncIterator[ChaosCluster]:
             prepare_cluster(scenario, folder) as setup,
             local_processes(setup.folder) as processes,
             TextClient(setup.options.targets) as client,
-            httpx.AsyncClient(base_url=f"http://{HOST}:{setup.options.gateway_port}", trust_env=False) as http,
+            HttpClient() as http,
         ):
             await start(processes, setup.specs, HOST)
-            target, caller = FaultTarget(setup, processes, client), CompletionsClient(http) if scenario.is_http else client
+            url = f"http://{HOST}:{setup.options.gateway_port}"
+            target, caller = FaultTarget(setup, processes, client), CompletionsClient(http, url) if scenario.is_http else client
             await target.wait_until_healthy()
             if scenario.is_http:
                 await wait_listening(processes, (HOST, setup.options.gateway_port), timeout_s=START_TIMEOUT_S)

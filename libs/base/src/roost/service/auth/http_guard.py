@@ -10,7 +10,8 @@
 """
 
 from typing import Final, NamedTuple
-from wsgiref.types import WSGIEnvironment
+
+lazy from starlette.requests import Request
 
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.service.auth.callers import Caller, certificate_names, certified_caller, is_local_peer
@@ -18,8 +19,8 @@ from roost.service.auth.guard import AccessConfig
 from roost.service.auth.host_header import is_literal_host, is_public_name
 from roost.service.auth.owner import is_owners_peer
 from roost.service.auth.roles import Role, roles_for
+lazy from roost.service.http.server import CERTIFICATE
 
-CERTIFICATE: Final = "roost.certificate"  # WSGI environment key, set only over TLS: the client's certificate, or an empty dict
 OWNER: Final = "owner"  # the name of whoever has followed the sign-in link
 
 
@@ -55,9 +56,21 @@ class HttpGuard:
         self._config = config
         self._tokens = config.known_tokens()
 
-    def caller_of(self, environ: WSGIEnvironment) -> HttpCaller:
-        """Describe the sender of a WSGI request to this server."""
-        return http_caller_of(environ)._replace(host_addresses=self._config.host_addresses)
+    def caller_of(self, request: Request) -> HttpCaller:
+        """Describe the sender of a request to this server."""
+        certificate = request.scope["state"].get(CERTIFICATE)
+        address, port = request.client or ("", 0)
+        return HttpCaller(
+            address=address,
+            host=request.headers.get("host", ""),
+            authorization=request.headers.get("authorization", ""),
+            is_proxied=any(name in request.headers for name in ("x-forwarded-for", "forwarded", "via")),
+            is_secure=certificate is not None,
+            names=certificate_names(certificate) if certificate else None,
+            port=port,
+            server_port=request.scope["server"][1],
+            host_addresses=self._config.host_addresses,
+        )
 
     def identify(self, request: HttpCaller) -> Caller:
         """Identify the caller. Raises NotIdentified, NotAllowed."""
@@ -110,18 +123,3 @@ class HttpGuard:
         """Raise NotAllowed if the caller's role may not call `method`."""
         if caller.role not in roles_for(method):
             raise NotAllowed(str(caller), f"call {method.removeprefix('/')}")
-
-
-def http_caller_of(environ: WSGIEnvironment) -> HttpCaller:
-    """Extract the fields needed for authentication from a WSGI request."""
-    certificate = environ.get(CERTIFICATE)
-    return HttpCaller(
-        address=environ["REMOTE_ADDR"],
-        host=environ.get("HTTP_HOST", ""),
-        authorization=environ.get("HTTP_AUTHORIZATION", ""),
-        is_proxied=any(name in environ for name in ("HTTP_X_FORWARDED_FOR", "HTTP_FORWARDED", "HTTP_VIA")),
-        is_secure=certificate is not None,
-        names=certificate_names(certificate) if certificate else None,
-        port=int(environ.get("REMOTE_PORT", 0)),
-        server_port=int(environ.get("SERVER_PORT", 0)),
-    )

@@ -25,7 +25,7 @@ DEFAULT_CATALOGUE: Final = "/catalogue/models.toml"
 _TMPFS: Final = Path("/tmp")  # noqa: S108 - it is too small for a model, and takes RAM
 _DIRECT_HOSTS: Final = ("localhost", "127.0.0.1", "host.docker.internal")
 _LOOPBACK_URL: Final = re.compile(r"(?:^|[/@])(?:localhost|127(?:\.\d+){3}|0\.0\.0\.0|\[::1\]):(?P<port>\d+)")
-_UNSUPPORTED_PROXIES: Final = ("socks://", "socks4://", "socks4a://")  # GNOME exports the first. With any, httpx creates no client.
+_UNSUPPORTED_PROXIES: Final = ("socks://", "socks4://", "socks4a://")  # GNOME exports the first. With any, huggingface_hub fails.
 _IPV6_RANGE: Final = re.compile(r"[\da-fA-F]*:[\da-fA-F:]*/\d+")
 
 
@@ -88,7 +88,7 @@ def _bypass_proxy_for_containers(environment: MutableMapping[str, str]) -> None:
     Roost's own gRPC channels and its calls to private model servers never use a proxy. The libraries that it uses need this list.
     """
     listed = [entry for name in NO_PROXY_VARIABLES for entry in environment.get(name, "").replace(",", " ").split()]
-    # httpx creates no client if the list has an IPv6 range or an address in brackets, even without a proxy.
+    # huggingface_hub creates no client if the list has an IPv6 range or an address in brackets, even without a proxy.
     listed = [_without_brackets(entry) for entry in listed]
     listed = [entry for entry in listed if not _IPV6_RANGE.fullmatch(entry)]
     hosts = (_host_of(environment.get(name, "")) for name in ("HF_ENDPOINT", *_COLLECTOR_VARIABLES))

@@ -1,43 +1,46 @@
-"""Serve /metrics and the console from threads outside the event loop, optionally over TLS.
+"""Serve /metrics and the console from a thread with its own event loop, optionally over TLS.
 
 Where callers need a credential, so do readers of /metrics. Per-tenant series are visible only to that tenant, to the operator (admin) and
 monitor roles, and with the scrape token. That token grants nothing else, so it may travel in plaintext.
 """
 
-import contextlib
+import asyncio
 import copy
-import selectors
+import gzip
 import socket
 import ssl
-import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
-from functools import partial
+from functools import cache
 from pathlib import Path
-from socketserver import ThreadingMixIn
-from typing import Final, NamedTuple, cast
-from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
-from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+from typing import Final, NamedTuple
 
-from prometheus_client import CollectorRegistry, make_wsgi_app
+from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric
+from prometheus_client.exposition import choose_encoder, gzip_accepted
 from prometheus_client.registry import Collector
+lazy from starlette.requests import Request
+lazy from starlette.responses import PlainTextResponse, Response
+lazy from starlette.types import ASGIApp, Receive, Scope, Send
 
 from roost.cluster.errors import DatabaseUnavailable, NotAllowed, NotIdentified
 from roost.service.auth.callers import Caller
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.host_header import is_public_name
-from roost.service.auth.http_guard import CERTIFICATE, HttpGuard
-from roost.service.auth.revocations import RevokedCertificates, peer_certificate, revoked_by
+from roost.service.auth.http_guard import HttpGuard
+from roost.service.auth.revocations import RevokedCertificates, revoked_by
 from roost.service.auth.roles import Role
 from roost.service.auth.token_file import TokenFile
-from roost.service.process.addresses import check_free, family_of, join
+from roost.service.process.addresses import check_free, family_of, join, stop_listening
 from roost.service.process.startup import PortTaken
 from roost.service.rpc.server_tls import server_context
 from roost.service.tls import TlsFiles
+lazy from roost.service.http.server import HttpConnection, http_config
 
-SCRAPE_TIMEOUT_S: Final = 10.0  # Prometheus gives up after 10 s by default; an idle connection must not keep a thread
+SCRAPE_TIMEOUT_S: Final = 10.0  # Prometheus gives up after 10 s by default
+LAST_BYTES_S: Final = 0.2  # for the console's streams to end at shutdown
 READ_METHOD: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may read metrics
 WORKERS_PATH: Final = "/metrics/workers/"
 TENANT_LABEL: Final = "tenant"
@@ -68,33 +71,34 @@ class MetricsEndpoint(NamedTuple):
 
 
 class MetricsServer:
-    """A thread that serves /metrics on `port`."""
+    """A thread that serves `application` on a listening socket, also while the service's event loop is busy."""
 
-    def __init__(self, server: WSGIServer) -> None:
-        self._server = server
-        self._closed, self._closer = socket.socketpair()
-        self._thread = threading.Thread(target=self._accept, name="metrics", daemon=True)
+    def __init__(
+        self, listener: socket.socket, application: ASGIApp, tls: ssl.SSLContext | None, revoked: RevokedCertificates | None
+    ) -> None:
+        self.port: int = listener.getsockname()[1]
+        self._closing = Future[None]()
+        config = cache(lambda: http_config(application, SCRAPE_TIMEOUT_S))  # at the first connection, since uvicorn is slow to import
+        serving = self._serve(listener, lambda: HttpConnection(config(), revoked), tls)
+        self._thread = threading.Thread(target=asyncio.run, args=(serving,), name="metrics", daemon=True)
         self._thread.start()
 
-    def _accept(self) -> None:
-        """Accept connections until `close`. Unlike `serve_forever`, this does not poll."""
-        self._server.timeout = 0  # a client may have left since it connected
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._server, selectors.EVENT_READ)
-            selector.register(self._closed, selectors.EVENT_READ)
-            while all(key.fileobj is not self._closed for key, _ in selector.select()):
-                self._server.handle_request()
-
-    @property
-    def port(self) -> int:
-        return self._server.server_port
+    async def _serve(self, listener: socket.socket, connection: Callable[[], HttpConnection], tls: ssl.SSLContext | None) -> None:
+        handshake_s = None if tls is None else SCRAPE_TIMEOUT_S
+        server = await asyncio.get_running_loop().create_server(connection, sock=listener, ssl=tls, ssl_handshake_timeout=handshake_s)
+        await asyncio.wrap_future(self._closing)
+        await stop_listening([server])
+        if requests := asyncio.all_tasks() - {asyncio.current_task()}:
+            for request in requests:
+                request.cancel()
+            await asyncio.wait(requests, timeout=LAST_BYTES_S)
+        server.abort_clients()
+        await server.wait_closed()
 
     def close(self) -> None:
-        """Stop listening. Idempotent."""
-        self._closer.close()
+        """Stop listening, and drop all connections."""
+        self._closing.set_result(None)
         self._thread.join()
-        self._server.server_close()
-        self._closed.close()
 
 
 @contextmanager
@@ -102,73 +106,54 @@ def serve_metrics(
     registry: CollectorRegistry,
     at: MetricsEndpoint,
     *,
-    console: WSGIApplication | None = None,
+    console: ASGIApp | None = None,
     others: Sequence[CollectorRegistry] = (),
-    workers: WSGIApplication | None = None,
+    workers: Callable[[str], Awaitable[Response]] | None = None,
 ) -> Iterator[MetricsServer]:
     """Serve `registry` and `console` for the duration of the block. Raises PortTaken, or CannotStart for unreadable files.
 
     `others` are the registries of this process's other services, which the caller may change meanwhile.
-    `workers` serves the paths below WORKERS_PATH, to those who may read all tenants' series.
+    `workers` serves the rest of each path below WORKERS_PATH, to those who may read all tenants' series.
     """
     guard = HttpGuard(at.access)
     token = None if at.token_file is None else TokenFile(at.token_file)
     context = None if at.tls is None else server_context(at.tls, alpn_protocol="http/1.1", requires_certificate=False)
     revoked = None if at.tls is None else revoked_by(at.tls.authority)
 
-    def application(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        path = environ["PATH_INFO"]
-        if console is not None and (path == "/" or path.startswith("/console")):
-            return console(environ, start_response)
+    async def respond(request: Request, path: str) -> Response:
         try:
-            has_token = token is not None and token.is_in(environ.get("HTTP_AUTHORIZATION", ""))
-            reader = _SCRAPER if has_token else _identify_reader(guard, environ, is_required=not at.is_open)
+            has_token = token is not None and token.is_in(request.headers.get("authorization", ""))
+            reader = _SCRAPER if has_token else _identify_reader(guard, request, is_required=not at.is_open)
         except (NotIdentified, NotAllowed, DatabaseUnavailable) as error:
-            status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
-            return _reject(status, environ, start_response)
-        metrics: WSGIApplication
+            return _rejection(401 if isinstance(error, NotIdentified) else 403)
+        if request.method not in ("GET", "HEAD"):
+            return PlainTextResponse("use GET\n", 405, {"Allow": "GET, HEAD"})
+        reads_all = reader is not None and reader.role in READS_ALL_TENANTS
         if workers is not None and path.startswith(WORKERS_PATH):
-            metrics = workers if reader is not None and reader.role in READS_ALL_TENANTS else _forbidden
-        else:
-            sees_others = at.is_open or (reader is not None and reader.role in READS_ALL_TENANTS)
-            whole = _combined(registry, *others) if sees_others else registry
-            metrics = make_wsgi_app(visible_metrics(whole, reader, at.access.models_of(reader)))
-        return _head(metrics, environ, start_response) if environ["REQUEST_METHOD"] == "HEAD" else metrics(environ, start_response)
+            return await workers(path.removeprefix(WORKERS_PATH)) if reads_all else _rejection(403)
+        whole = _combined(registry, *others) if at.is_open or reads_all else registry
+        return _scrape(request, visible_metrics(whole, reader, at.access.models_of(reader)))
 
-    class Server(ThreadingMixIn, WSGIServer):
-        daemon_threads = True
-        block_on_close = False
-        request_queue_size = 128  # a browser fetches the console's files over several connections at once
+    async def application(scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope["path"]
+        is_console = path == "/" or path.startswith("/console")
+        handler = console if console is not None and is_console else await respond(Request(scope), path)
+        await handler(scope, receive, send)
 
-        def finish_request(self, request: object, client_address: object) -> None:
-            """Run the TLS handshake in the request's own thread, so that a slow client blocks no other."""
-            finish = partial(super().finish_request, client_address=client_address)
-            if context is None:
-                finish(cast("socket.socket", request))
-                return
-            with contextlib.suppress(OSError), _wrap_tls(context, cast("socket.socket", request)) as secured:
-                finish(secured)
-
-        def handle_error(self, request: object, client_address: object) -> None:
-            """Ignore socket errors, such as those from TCP health checks and clients that disconnect early."""
-            if not isinstance(sys.exc_info()[1], OSError):
-                super().handle_error(cast("socket.socket", request), client_address)
-
-    server = MetricsServer(_bind(at, _until_revoked(revoked, application), Server))
+    server = MetricsServer(_bind(at), application, context, revoked)
     try:
         yield server
     finally:
         server.close()
 
 
-def _bind(at: MetricsEndpoint, application: WSGIApplication, server: type[WSGIServer]) -> WSGIServer:
+def _bind(at: MetricsEndpoint) -> socket.socket:
     """Bind the first free port in the range. If none is free, raise the first port's PortTaken."""
     taken: PortTaken | None = None
     for port in range(at.port, min(at.port + at.ports, 1 << 16)):
         try:
             address = check_free(at.host, port, flag="--metrics-port")
-            server.address_family = family_of(address)
-            return make_server(address, port, application, server, _QuietHandler)
+            return socket.create_server((address, port), family=family_of(address), dualstack_ipv6=address == "::")
         except PortTaken as error:
             taken = taken or error
         except OSError as error:  # the port was taken after the check
@@ -176,94 +161,34 @@ def _bind(at: MetricsEndpoint, application: WSGIApplication, server: type[WSGISe
     raise taken or ValueError(f"ports must be 1 or more (got {at.ports})")
 
 
-def _wrap_tls(context: ssl.SSLContext, connection: socket.socket) -> ssl.SSLSocket:
-    """Run the TLS handshake. Raises OSError if the client does not use TLS or its certificate is untrusted."""
-    connection.settimeout(SCRAPE_TIMEOUT_S)
-    return context.wrap_socket(connection, server_side=True)
+def _scrape(request: Request, registry: CollectorRegistry) -> Response:
+    encode, content_type = choose_encoder(request.headers.get("accept", ""))
+    names = request.query_params.getlist("name[]")
+    body = encode(registry.restricted_registry(names) if names else registry)
+    if gzip_accepted(request.headers.get("accept-encoding", "")):
+        return Response(gzip.compress(body), headers={"Content-Type": content_type, "Content-Encoding": "gzip"})
+    return Response(body, headers={"Content-Type": content_type})
 
 
-def _until_revoked(revoked: RevokedCertificates | None, application: WSGIApplication) -> WSGIApplication:
-    """Reject a revoked certificate, and end a response, such as the console's events, once its certificate is revoked."""
-    if revoked is None:
-        return application
-
-    def checked(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        certificate = peer_certificate(environ.get(CERTIFICATE))
-        if certificate is None:
-            return application(environ, start_response)
-        if revoked.refuses(certificate):
-            return _forbidden(environ, start_response)
-        return _until(partial(revoked.refuses, certificate), application(environ, start_response))
-
-    return checked
+def _rejection(status: int) -> Response:
+    text = "Send the scrape token, or a token or certificate with the role monitor or operator.\n"
+    return PlainTextResponse(text, status, {"WWW-Authenticate": "Bearer"})
 
 
-def _until(is_over: Callable[[], bool], response: Iterable[bytes]) -> Iterator[bytes]:
-    try:
-        for part in response:
-            if is_over():
-                return
-            yield part
-    finally:
-        if hasattr(response, "close"):  # as WSGI requires
-            response.close()
-
-
-def _forbidden(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-    return _reject("403 Forbidden", environ, start_response)
-
-
-def _reject(status: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-    body = b"Send the scrape token, or a token or certificate with the role monitor or operator.\n"
-    start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Type", "text/plain"), ("Content-Length", str(len(body)))])
-    return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
-
-
-def _identify_reader(guard: HttpGuard, environ: WSGIEnvironment, *, is_required: bool) -> Caller | None:
+def _identify_reader(guard: HttpGuard, request: Request, *, is_required: bool) -> Caller | None:
     """Identify the reader of /metrics. On failure raise NotIdentified or NotAllowed if an identity `is_required`, else return None.
 
     A web page whose DNS name leads here always needs one. Prometheus may use such a name too, but it is no browser.
     """
-    is_browser = "Gecko" in environ.get("HTTP_USER_AGENT", "") or "HTTP_ACCEPT_LANGUAGE" in environ
+    is_browser = "Gecko" in request.headers.get("user-agent", "") or "accept-language" in request.headers
     try:
-        reader = guard.identify(guard.caller_of(environ))
+        reader = guard.identify(guard.caller_of(request))
         guard.check(reader, READ_METHOD)
     except NotIdentified, NotAllowed:
-        if is_required or (is_browser and is_public_name(environ.get("HTTP_HOST", ""))):
+        if is_required or (is_browser and is_public_name(request.headers.get("host", ""))):
             raise
         return None
     return reader
-
-
-def _head(application: WSGIApplication, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-    """Respond to HEAD with the headers of GET and no body."""
-    responses: list[tuple[str, list[tuple[str, str]]]] = []
-
-    def begin(status: str, headers: list[tuple[str, str]], *_: object) -> Callable[[bytes], object]:
-        responses.append((status, headers))
-        return len
-
-    length = sum(map(len, application({**environ, "REQUEST_METHOD": "GET"}, begin)))
-    status, headers = responses[0]
-    start_response(status, [*headers, ("Content-Length", str(length))])
-    return []
-
-
-class _QuietHandler(WSGIRequestHandler):
-    timeout = SCRAPE_TIMEOUT_S
-
-    def get_environ(self) -> WSGIEnvironment:
-        """Add the client's port to the WSGI environment and, over TLS, its certificate (empty if it sent none)."""
-        environ = super().get_environ() | {"REMOTE_PORT": str(self.client_address[1])}
-        if isinstance(self.connection, ssl.SSLSocket):
-            environ |= {"HTTPS": "on", CERTIFICATE: self.connection.getpeercert() or {}}
-        return environ
-
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base class's name
-        """Do not log scrapes."""
-
-    def address_string(self) -> str:
-        return str(self.client_address[0])  # the base class may do a DNS lookup
 
 
 def _combined(*registries: CollectorRegistry) -> CollectorRegistry:

@@ -22,7 +22,7 @@ Logger = FilteringBoundLogger
 _AUDIT: Final = "roost.audit"
 _NEEDS_FULL_RENDERER: Final = frozenset({"exc_info", "exception", "stack", "logger", "logger_name"})
 _NEEDS_QUOTES: Final = re.compile(r"[ \t=\r\n\"']")
-_CHATTY: Final = ("grpc", "asyncio", "httpx", "httpcore", "hpack")  # libraries with noisy debug logs
+_CHATTY: Final = ("grpc", "asyncio", "httpx2", "httpcore2", "chardet", "filelock")  # libraries with noisy debug logs
 
 
 def configure(service: str, *, verbose: bool, log_format: str, log_file: Path | None, echo_level: int | None = None) -> None:

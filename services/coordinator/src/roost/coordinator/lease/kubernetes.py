@@ -7,11 +7,8 @@ because the shared API server can stall.
 """
 
 import asyncio
-import http.client
 import json
 import ssl
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,11 +17,14 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
+lazy import aiohttp
+
 from roost.cluster.values import Table, table
 from roost.coordinator.lease.leadership import Leadership
 from roost.service.process.addresses import join
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
+lazy from roost.service.http.client import HttpClient
 
 LEASE_S: Final = 8  # how long followers wait for a silent leader
 MARGIN_S: Final = 0.5  # the leader steps down this much early, for in-flight decisions and clock drift
@@ -48,20 +48,15 @@ class ApiServer:
         """The URL of the Leases in the pod's namespace. Raises OSError."""
         return f"{self.url}/apis/coordination.k8s.io/v1/namespaces/{(self.account / 'namespace').read_text().strip()}/leases"
 
-    def call(self, method: str, url: str, body: Table | None = None) -> tuple[int, Table]:
-        """Send a request and return the HTTP status and JSON body. Blocking. Raises OSError, ValueError."""
-        headers = {"Authorization": f"Bearer {(self.account / 'token').read_text().strip()}", "Content-Type": "application/json"}
-        request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(), headers, method=method)  # noqa: S310 - ours
-        trusted = _tls_context(self.account / "ca.crt") if url.startswith("https:") else None
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=trusted))
+    async def call(self, method: str, url: str, body: Table | None = None) -> tuple[int, Table]:
+        """Send a request and return the HTTP status and JSON body. Raises OSError, ValueError."""
+        headers = {"Authorization": f"Bearer {(self.account / 'token').read_text().strip()}"}
         try:
-            with opener.open(request, timeout=CALL_TIMEOUT_S) as response:
-                return response.status, table(json.load(response))
-        except urllib.error.HTTPError as http_error:
-            with http_error:
-                return http_error.code, {}
-        except http.client.HTTPException as error:
-            raise ValueError(f"the API server's response is incomplete: {error!r}") from error
+            async with HttpClient(headers, timeout_s=CALL_TIMEOUT_S, tls=lambda: _tls_context(self.account / "ca.crt")) as client:
+                reply = await client.call(method, url, json_body=body)
+        except aiohttp.ClientError as error:
+            raise OSError(str(error)) from error
+        return reply.status, table(json.loads(reply.body)) if reply.status < HTTPStatus.BAD_REQUEST else {}
 
 
 def _tls_context(authority: Path) -> ssl.SSLContext:
@@ -158,7 +153,7 @@ class LeaseElection:
         self._leadership.lead(term, requested_at + LEASE_S - MARGIN_S)
 
     async def _call(self, method: str, path: str, body: Table | None = None) -> tuple[int, Table]:
-        return await asyncio.to_thread(lambda: self._server.call(method, self._server.leases + path, body))
+        return await self._server.call(method, self._server.leases + path, body)
 
     async def _resign(self) -> None:
         was_leading = self._leadership.is_leading

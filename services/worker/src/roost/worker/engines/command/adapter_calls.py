@@ -5,10 +5,9 @@ import secrets
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
-
-import httpx
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.model_spec import AdapterFile
@@ -124,7 +123,7 @@ class AdapterCalls:
         try:
             await self._api.send(ControlCall(self._endpoints.unload_path, {"lora_name": adapter.served_name}), CALL_TIMEOUT_S)
         except ControlError as error:
-            if error.status not in (httpx.codes.BAD_REQUEST, httpx.codes.NOT_FOUND):  # both mean that the server does not have it
+            if error.status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND):  # both mean that the server does not have it
                 raise
         del self._adapters[adapter.file]
 

@@ -192,8 +192,7 @@ class CommandEngine:
         self._context.on_cache_kept(spec, bool(ready.cache_scope))
         fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={without_secrets(spec.source) or spec.name}"
         shares_cores = slots is not None and not slots.layout.is_on_gpu
-        fixed_headers = tuple((name.lower(), value) for name, value in headers.items())
-        pool = ConnectionPool(server.base_url, fixed_headers, shares_cores=shares_cores, socket_path=server.socket_path)
+        pool = ConnectionPool(client, server.base_url, shares_cores=shares_cores)
         # `fingerprint` lacks the weights' hash, so no KV cache is exported.
         slot_pool = None if slots is None else AdapterSlots(slots, slots_fingerprint, can_export=False)
         batched = replace(spec, max_parallel=batch_size(spec, line))

@@ -7,15 +7,16 @@ computing for a limit that follows its batches.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
-import httpx
+import aiohttp
 
+from roost.service.http.client import HttpClient
 from roost.worker.engines.command.server_process import ProcessUse
 from roost.worker.engines.process.stall_detection import idle_limit_s
-from roost.worker.engines.upstream.connections import open_response
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.watch import CHECKS_PER_TIMEOUT, ServerWatch
 from roost.worker.timeouts import cpu_slowdown, scaled_timeout
@@ -36,7 +37,7 @@ class FreezeCheck:
     `batch_s` is given for a server that may sleep through a batch, and returns the measured time of one, or 0.0.
     """
 
-    def __init__(self, server: Server, client: httpx.AsyncClient, watch: ServerWatch, batch_s: Callable[[], float] | None = None) -> None:
+    def __init__(self, server: Server, client: HttpClient, watch: ServerWatch, batch_s: Callable[[], float] | None = None) -> None:
         self._batch_s = batch_s
         self._server = server
         self._client = client
@@ -98,12 +99,10 @@ class FreezeCheck:
         with suppress(TimeoutError):
             async with scaled_timeout(within_s):
                 for path, fields in _PROBES.items():
-                    request = self._client.build_request(
-                        "POST", f"{self._server.base_url}/{path}", json={"model": self._server.model, **fields}, timeout=None
-                    )
-                    with suppress(httpx.HTTPError):
-                        async with open_response(self._client, request) as response:
-                            if response.is_success and await anext(response.aiter_raw(), None) is not None:
+                    url, body = f"{self._server.base_url}/{path}", {"model": self._server.model, **fields}
+                    with suppress(aiohttp.ClientError):
+                        async with await self._client.send("POST", url, json_body=body, timeout_s=math.inf) as response:
+                            if 200 <= response.status < 300 and await response.content.readany():
                                 break
                 return True
         return False

@@ -13,10 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import httpx
-
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
+from roost.service.http.client import HttpClient
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.timings import SpareUse
 from roost.worker.engines.command.command_line import CommandLine, template_of
@@ -65,7 +64,7 @@ class ServerStartRequest:
 
     spec: ModelSpec
     line: CommandLine
-    client: httpx.AsyncClient
+    client: HttpClient
     server: Server
     held: ExitStack
     launcher: Sequence[str] = ()

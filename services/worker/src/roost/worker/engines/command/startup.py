@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from http import HTTPStatus
 from typing import Final
 
-import httpx
+import aiohttp
 
+from roost.service.http.client import HttpClient, parse_url
 from roost.worker.engines.command.declaration import PORT_IS_READY
 from roost.worker.engines.command.freeze_check import BUSY_DISK_BYTES_S
 from roost.worker.engines.command.server_process import ProcessUse, ServerProcess
@@ -25,7 +27,7 @@ PROGRESS_CPU_S: Final = 0.2  # a waiting server's timers use less in STALL_S
 _WRONG_PATH: Final = (401, 403, 404, 405)
 
 
-async def wait_ready(process: ServerProcess, client: httpx.AsyncClient, server: Server, path: str, timeout_s: float) -> str:
+async def wait_ready(process: ServerProcess, client: HttpClient, server: Server, path: str, timeout_s: float) -> str:
     """Poll GET `path` until the model server is ready, and return "". If the server exits or time runs out, return the reason."""
     now = asyncio.get_running_loop().time
     began_at = path_ok_at = now()
@@ -37,8 +39,8 @@ async def wait_ready(process: ServerProcess, client: httpx.AsyncClient, server: 
         if now() - path_ok_at >= min(WRONG_PATH_S, timeout_s):
             return f"its server responds to GET {path} with {status}; set options.ready_path"
         if now() - began_at >= timeout_s:
-            root = httpx.URL(server.root_url)
-            place = server.socket_path or f"port {root.port or 80} of {root.host}"
+            root = parse_url(server.root_url)
+            place = server.socket_path or f"port {root.port} of {root.host}"
             seen = f"GET {path} returns {status} (options.ready_path)" if status else f"nothing responds on {place}"
             return f"its server was not ready within {timeout_s:g} s (options.ready_timeout_s): {seen}"
         await asyncio.wait({process.ended}, timeout=min(MAX_POLL_S, max(MIN_POLL_S, POLL_SHARE * (now() - began_at))))
@@ -76,18 +78,18 @@ async def watch_downloads(process: ServerProcess, on_download: Callable[[float],
 async def _connect(server: Server) -> asyncio.StreamWriter:
     if server.socket_path:
         return (await asyncio.open_unix_connection(server.socket_path))[1]
-    root = httpx.URL(server.root_url)
-    return (await asyncio.open_connection(root.host, root.port or 80))[1]
+    root = parse_url(server.root_url)
+    return (await asyncio.open_connection(root.host, root.port))[1]
 
 
-async def _probe(client: httpx.AsyncClient, server: Server, path: str, timeout_s: float) -> int:
+async def _probe(client: HttpClient, server: Server, path: str, timeout_s: float) -> int:
     """Return the status of the readiness check, or 0 without a response."""
     try:
         async with asyncio.timeout(timeout_s):
             if path == PORT_IS_READY:
                 (await _connect(server)).close()
-                return httpx.codes.OK
-            async with client.stream("GET", f"{server.root_url}{path}") as response:
-                return response.status_code
-    except OSError, httpx.HTTPError:
+                return HTTPStatus.OK
+            async with await client.send("GET", f"{server.root_url}{path}") as response:
+                return response.status
+    except OSError, aiohttp.ClientError:
         return 0

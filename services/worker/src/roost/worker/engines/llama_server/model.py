@@ -4,16 +4,16 @@ import asyncio
 import json
 import re
 import secrets
-import ssl
 import weakref
 from collections.abc import Awaitable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-import httpx
+import aiohttp
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NotServedHere, RoostError
@@ -21,6 +21,7 @@ from roost.cluster.fingerprints import ADAPTER
 from roost.cluster.model_spec import AdapterFile
 from roost.relay.routes import CHAT, EMBEDDINGS, INFILL, MESSAGES, Route, Task
 from roost.service.gguf.header import CHAT_TEMPLATE, Header, read_header, read_shape
+from roost.service.http.client import HttpClient
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import EngineContext
@@ -51,8 +52,9 @@ from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.socket_folder import SOCKET_NAME, new_socket_folder
 from roost.worker.engines.upstream.client import ServerOwner
+from roost.worker.engines.upstream.connections import new_client
 from roost.worker.engines.upstream.errors import is_compute_error
-from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
+from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import SOCKET_URL, Server
 from roost.worker.engines.upstream.watch import ServerWatch
@@ -85,21 +87,6 @@ def _server_at(address: str, spec: ModelSpec) -> Server:
     return replace(Server.of(spec, source=f"{root_url}/v1#{spec.name}"), timeout_s=MAX_WAIT_S, socket_path=socket_path)
 
 
-def _client_of(server: Server, key: str, spec: ModelSpec) -> httpx.AsyncClient:
-    transport = httpx.AsyncHTTPTransport(
-        verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),  # the child uses no TLS, and reading the default CA certificates takes 20 ms
-        limits=httpx.Limits(max_connections=None, max_keepalive_connections=spec.max_parallel),
-        uds=server.socket_path or None,
-    )
-    return httpx.AsyncClient(
-        base_url=server.root_url,
-        headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
-        timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),
-        trust_env=False,  # never use a proxy to reach the child
-        transport=transport,
-    )
-
-
 class LlamaServerModel(ServesAdapters, ServerOwner):
     """A model served by a llama-server child process, accessed through an OpenAI-compatible client.
 
@@ -111,7 +98,8 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
         self._process = ModelProcess(spec, self, launcher, stall_timeout_s=context.stall_timeout_s, logs=context.logs)
         self._threads = context.threads
         self._exact_threads = context.exact_threads
-        self._client: httpx.AsyncClient | None = None
+        self._client: HttpClient | None = None
+        self._root_url = ""
         self._upstream: OpenAIModel | None = None
         self._store = context.conversations
         self._embeds = self._generates_with_embeddings = True
@@ -179,11 +167,11 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
             raise
         self.size_report, self.gpu_count = parse_sizes(get_str(ready, "sizes")), get_int(ready, "gpu_count")
         server = _server_at(get_str(ready, "address"), self._spec)
-        self._client = _client_of(server, key, self._spec)
+        self._client = new_client(self._spec, server, {"Authorization": f"Bearer {key}"})
+        self._root_url = server.root_url
         can_chat = bool(self._spec.options.get("chat_template") or header.metadata.get(CHAT_TEMPLATE))
         fingerprint = get_str(ready, "fingerprint")
-        headers = (("authorization", f"Bearer {key}"),)
-        pool = ConnectionPool(server.root_url, headers, shares_cores=not _is_on_gpu(self._spec), socket_path=server.socket_path)
+        pool = ConnectionPool(self._client, server.root_url, shares_cores=not _is_on_gpu(self._spec))
         if files := self._spec.adapter_files:
             server = replace(server, fields=adapter_fields(None))
         watch = ServerWatch(server, self._client)
@@ -239,9 +227,9 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
 
     async def _can_infill(self) -> bool:
         """Ask the server whether the model has fill-in-the-middle tokens. It checks that before it reads the body."""
-        with suppress(httpx.HTTPError, RuntimeError):  # the request itself then finds out what is wrong
+        with suppress(aiohttp.ClientError):  # the request itself then finds out what is wrong
             if self._client is not None and not self._has_pooling:
-                return (await self._client.post(INFILL.path)).status_code != httpx.codes.NOT_IMPLEMENTED
+                return (await self._client.call("POST", self._root_url + INFILL.path)).status != HTTPStatus.NOT_IMPLEMENTED
         return False
 
     def _check_task(self, route: Route) -> None:

@@ -15,7 +15,7 @@ from roost.worker.engines.managed.managed_model import ManagedModel
 from roost.worker.engines.managed.managed_server import ManagedServers, endpoints_of
 from roost.worker.engines.openai.listing import listed_model
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.upstream.connections import open_client, open_pool
+from roost.worker.engines.upstream.connections import open_client
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
@@ -76,9 +76,8 @@ class OpenAIEngine:
         client = await open_client(spec, self._environment)
         try:
             listed = await listed_model(spec, server, client)
-            pool = await open_pool(spec, self._environment)
             watch = ServerWatch(server, client, TtftLimit())
-            upstream = OpenAIModel(spec, replace(server, owner=listed.owner), client, pool=pool, watch=watch)
+            upstream = OpenAIModel(spec, replace(server, owner=listed.owner), client, watch=watch)
             model: OpenAIModel | ManagedModel = upstream
             if endpoints is None:
                 self._on_context(spec, listed.context_tokens)

@@ -5,12 +5,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-import httpx
+import aiohttp
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
-from roost.worker.engines.upstream.connections import error_message_of, open_response, read_text
+from roost.service.http.client import HttpClient
+from roost.worker.engines.upstream.connections import error_message_of, read_text
 from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_status, is_html
 from roost.worker.engines.upstream.server import Server
 from roost.worker.timeouts import scaled_timeout
@@ -49,18 +50,17 @@ def _context_tokens(model: Mapping[str, object]) -> int:
     return tokens if type(tokens) is int and 0 < tokens <= MAX_CONTEXT_TOKENS else 0
 
 
-async def listed_model(spec: ModelSpec, server: Server, client: httpx.AsyncClient) -> ListedModel:
+async def listed_model(spec: ModelSpec, server: Server, client: HttpClient) -> ListedModel:
     """Check that the server responds and has the model. Return the model's entry, which is empty if the server does not list it."""
     try:
-        request = client.build_request("GET", f"{server.base_url}/models")
-        async with scaled_timeout(server.check_timeout_s), open_response(client, request) as response:
-            if response.status_code in NO_SUCH_ROUTE:
+        async with scaled_timeout(server.check_timeout_s), await client.send("GET", f"{server.base_url}/models") as response:
+            if response.status in NO_SUCH_ROUTE:
                 return ListedModel()  # the server has no model list
             await _check_status(spec, server, response)
             if is_html(response.headers.get("content-type", "")):
                 raise ModelLoadFailed(spec.name, f"{server} returned an HTML page instead of a model list; check the port and the /v1 path")
             listed = listed_models(await read_text(response, MAX_LISTING_BYTES))
-    except (TimeoutError, httpx.HTTPError, httpx.InvalidURL) as error:
+    except (TimeoutError, aiohttp.ClientError) as error:
         raise _unreachable(spec, server, error) from error
     if listed and server.lists_all and not {server.model, f"{server.model}:latest"} & listed.keys():  # Ollama lists a name with its tag
         hint = 'if it serves models that it does not list, set options.listing = "incomplete"'
@@ -69,16 +69,14 @@ async def listed_model(spec: ModelSpec, server: Server, client: httpx.AsyncClien
 
 
 def _unreachable(spec: ModelSpec, server: Server, error: Exception) -> ModelLoadFailed:
-    if isinstance(error, TimeoutError):
+    if not isinstance(error, aiohttp.ClientError):
         return ModelLoadFailed(spec.name, f"{server} did not respond within {server.check_timeout_s:g} s (options.check_timeout_s)")
-    if isinstance(error, httpx.TimeoutException):
-        return ModelLoadFailed(spec.name, f"{server} did not respond in time")
     return ModelLoadFailed(spec.name, f"{server} cannot be reached: {message_of(error)}")
 
 
-async def _check_status(spec: ModelSpec, server: Server, response: httpx.Response) -> None:
-    if response.is_success:
+async def _check_status(spec: ModelSpec, server: Server, response: aiohttp.ClientResponse) -> None:
+    if 200 <= response.status < 300:
         return
-    why = error_for_status(spec, response.status_code, await error_message_of(response))
+    why = error_for_status(spec, response.status, await error_message_of(response))
     message = why.why if isinstance(why, EngineFailed) else str(why)
     raise ModelLoadFailed(spec.name, f"{server}: {message}")

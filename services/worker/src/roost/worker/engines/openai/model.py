@@ -3,18 +3,16 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
-import httpx
-
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
+from roost.service.http.client import HttpClient
 from roost.worker.engines.forward.forwarder import Forwarder
 from roost.worker.engines.interface import Events, Resume, ServerLoad
 from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_metrics, server_load_in
 from roost.worker.engines.server_request import ServerTraits
 from roost.worker.engines.upstream.client import ServerOwner, UpstreamClient
-from roost.worker.engines.upstream.httpx_sender import HttpxSender
 from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server, ServerKind
@@ -27,14 +25,14 @@ from roost.worker.engines.upstream.watch import ServerWatch
 class OpenAIModel:
     """A model on a model server. It becomes unusable if the server is unreachable or unresponsive while requests are pending.
 
-    `watch` holds the adaptive TTFT timeout, if any. Without `pool`, inference calls go through `client`.
+    `watch` holds the adaptive TTFT timeout, if any. `pool` must be one of `client`.
     """
 
     def __init__(  # noqa: PLR0913
         self,
         spec: ModelSpec,
         server: Server,
-        client: httpx.AsyncClient,
+        client: HttpClient,
         fingerprint: str = "",
         *,
         can_chat: bool = True,
@@ -45,11 +43,10 @@ class OpenAIModel:
     ) -> None:
         self._spec = spec
         self._client = client
-        self._pool = pool
+        self._pool = pool or ConnectionPool(client, server.base_url)
         self._adapters: set[OpenAIModel] = set()
         self.watch = watch or ServerWatch(server, client)
-        fallback = HttpxSender(client, server.base_url)
-        self._upstream = UpstreamClient(spec, server, pool or fallback, fallback, self.watch)
+        self._upstream = UpstreamClient(spec, server, self._pool, self.watch)
         self._kind = ServerKind.of(spec, server)
         if unmanaged_cache is None and slots is None and self._kind is ServerKind.LLAMA_CPP:
             unmanaged_cache = UnmanagedCache(is_new=spec.engine in (COMMAND, LLAMA_SERVER))
@@ -133,8 +130,7 @@ class OpenAIModel:
         for adapter in list(self._adapters):
             self.drop_adapter(adapter)
         self._upstream.close()
-        if self._pool is not None:
-            self._pool.close()
+        self._pool.close()
 
     async def close(self) -> None:
         self.abort()

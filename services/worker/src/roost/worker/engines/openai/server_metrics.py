@@ -3,12 +3,13 @@
 import math
 from typing import Final
 
-import httpx
+import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
+from roost.service.http.client import HttpClient
 from roost.worker.engines.interface import ServerLoad
-from roost.worker.engines.upstream.connections import open_response, read_text
+from roost.worker.engines.upstream.connections import read_text
 from roost.worker.engines.upstream.server import Server
 from roost.worker.timeouts import scaled_timeout
 
@@ -20,17 +21,16 @@ _WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
 _FILL: Final = ("vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc", "sglang:token_usage")
 
 
-async def read_metrics(server: Server, client: httpx.AsyncClient) -> str | None:
+async def read_metrics(server: Server, client: HttpClient) -> str | None:
     """Return the server's page of metrics, "" if it has none, or None if it cannot say at present."""
     try:
-        request = client.build_request("GET", f"{server.root_url}/metrics")
-        async with scaled_timeout(server.check_timeout_s), open_response(client, request) as response:
-            is_busy = response.status_code in _BUSY
+        async with scaled_timeout(server.check_timeout_s), await client.send("GET", f"{server.root_url}/metrics") as response:
+            is_busy = response.status in _BUSY
             return None if is_busy else await read_text(response, MAX_METRICS_BYTES)
-    except TimeoutError, httpx.HTTPError:
-        return None
-    except httpx.InvalidURL:
+    except aiohttp.InvalidURL:
         return ""
+    except TimeoutError, aiohttp.ClientError:
+        return None
 
 
 def server_load_in(metrics: str) -> ServerLoad | None:

@@ -8,11 +8,12 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-import httpx
+import aiohttp
 import msgspec
 
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
+from roost.service.http.client import HttpClient, check_status
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.files import SlotFolder, close_later, copy_file
 from roost.worker.conversations.store import FREE_BYTES
@@ -46,7 +47,7 @@ class SlotCalls:
     """The management calls of the server at `root_url`, which has its slot files in `folder`. No call raises; each reports its failure."""
 
     def __init__(
-        self, model: str, folder: SlotFolder, client: httpx.AsyncClient, root_url: str, watch: ServerWatch, lend: LendFile | None
+        self, model: str, folder: SlotFolder, client: HttpClient, root_url: str, watch: ServerWatch, lend: LendFile | None
     ) -> None:
         self._lend = lend
         self._may_copy = True  # until the server has shown that it can open the worker's files, which one in a container cannot
@@ -143,25 +144,26 @@ class SlotCalls:
         """Return the status of each slot, or {} on failure."""
         try:
             with self._watch.side_call(is_copy=False):
-                slots = (await self._client.get(f"{self._url}/slots")).raise_for_status().json()
+                slots = (await self._client.call("GET", f"{self._url}/slots")).json()
             return {slot["id"]: _status_of(slot) for slot in slots}
-        except httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError:
+        except aiohttp.ClientError, ValueError, LookupError, TypeError:
             return {}
 
     async def read_build(self) -> str:
         """Return the version of the server's llama.cpp, or on failure a text that no other run of a worker has."""
         try:
-            return str((await self._client.get(f"{self._url}/props")).raise_for_status().json()["build_info"]).replace(";", " ")
-        except httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError:
+            return str((await self._client.call("GET", f"{self._url}/props")).json()["build_info"]).replace(";", " ")
+        except aiohttp.ClientError, ValueError, LookupError, TypeError:
             return _UNKNOWN_BUILD
 
     async def query(self, path: str, body: bytes) -> Mapping[str, Any]:
         """Return the JSON response of a call that changes nothing, or {} on failure."""
         try:
             with self._watch.side_call(is_copy=False):
-                response = await self._client.post(f"{self._url}{path}", content=body, headers={"Content-Type": "application/json"})
-            reply = msgspec.json.decode(response.raise_for_status().content)
-        except httpx.HTTPError, ValueError, RuntimeError:  # the request itself then finds out what is wrong
+                response = await self._client.call("POST", f"{self._url}{path}", body=body, headers={"Content-Type": "application/json"})
+            check_status(response.response)
+            reply = msgspec.json.decode(response.body)
+        except aiohttp.ClientError, ValueError:  # the request itself then finds out what is wrong
             return {}
         return reply if isinstance(reply, dict) else {}
 
@@ -185,8 +187,8 @@ class SlotCalls:
         """Return a call's JSON response, or {} on failure."""
         try:
             with self._watch.side_call(is_copy=is_copy):
-                reply = (await self._client.post(f"{self._url}{path}", json=body)).raise_for_status().json()
-        except (httpx.HTTPError, ValueError, RuntimeError) as error:  # RuntimeError: the client has been closed
+                reply = (await self._client.call("POST", f"{self._url}{path}", json_body=body)).json()
+        except (aiohttp.ClientError, ValueError) as error:
             log.info("slot_call_failed", model=self._model, path=path, why=str(error)[:200])
             return {}
         return reply if isinstance(reply, dict) else {}

@@ -8,16 +8,17 @@ checks the timeouts of all calls.
 import asyncio
 import json
 import math
-from collections.abc import Callable, Hashable
-from typing import Any, Final, Protocol, cast
+from collections.abc import Hashable
+from typing import Any, Final, cast
 from urllib.parse import quote, urlsplit
 
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
 from roost.cluster.model_spec import ModelSpec
 from roost.relay.messages import MAX_RESPONSE_BYTES, Headers, HttpRequest, header_of
 from roost.relay.routes import Route, StreamFormat, Task
+from roost.service.http.client import ConnectFailed
 from roost.worker.engines.upstream.errors import is_html, status_in_event
-from roost.worker.engines.upstream.pool import LAST_BYTES_S, ConnectFailed, Exchange, ResponseFailed
+from roost.worker.engines.upstream.pool import LAST_BYTES_S, ConnectionPool, Exchange, ResponseFailed
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.server import Server, request_id_header
 from roost.worker.engines.upstream.sse import StreamParser
@@ -28,15 +29,7 @@ CHECK_S: Final = 0.25  # interval between timeout checks
 PARKED_S: Final = 10.0  # how long a parked call waits for its caller's return, once its response has started
 USAGE_WAIT_S: Final = 2.0  # wait for usage after the finish reason, from a server that sends no [DONE] and keeps the connection open
 MAX_ERROR_BYTES: Final = 1024 * 1024
-_REDIRECTS: Final = (307, 308)
 _JSON: Final = (("content-type", "application/json; charset=utf-8"),)
-
-
-class Sender(Protocol):
-    """A transport that carries HTTP requests to a model server."""
-
-    def send(self, method: str, path: str, headers: Headers, body: bytes, on_data: Callable[[], None]) -> Exchange:
-        """Start an HTTP request and return its pending response, which also reports any failure. `on_data` is called as bytes arrive."""
 
 
 class Call[P: StreamParser]:
@@ -66,12 +59,7 @@ class Call[P: StreamParser]:
         self._pending = self._watch.begin_request(len(http.body))
         ttft = self._watch.ttft
         self._stall_s = math.inf if ttft is None else ttft.ttft_limit_s(len(http.body), is_suspected=client.has_silent_parked_call)
-        self._sender = client.sender
-        self.exchange = self._send()
-
-    def _send(self) -> Exchange:
-        http = self._http
-        return self._sender.send(http.method, http.path, http.headers, http.body, self._watch.record_activity)
+        self.exchange = client.pool.send(http.method, http.path, http.headers, http.body, self._watch.record_activity)
 
     def __enter__(self) -> None:
         self._client.calls.add(self)
@@ -151,14 +139,9 @@ class Call[P: StreamParser]:
         return passed
 
     def _read_start(self, data: bytes) -> bool:
-        """Follow a redirect, or buffer a response that is not a stream. Return whether `data` starts a stream instead."""
+        """Buffer a response that is not a stream. Return whether `data` starts a stream instead."""
         exchange = self.exchange
         self._pending.has_response = bool(exchange.status)
-        if exchange.status in _REDIRECTS and self._sender is not self._client.fallback:
-            exchange.close()
-            self._sender = self._client.sender = self._client.fallback
-            self.exchange, self.is_ended = self._send(), False
-            return False
         if self.is_stream is None and (data.strip() or self.is_ended):
             self.is_stream = _is_event_stream(exchange, data, self._route, is_wanted=self._http.is_stream)
             if self.is_stream:
@@ -236,14 +219,11 @@ class ServerOwner:
 
 
 class UpstreamClient:
-    """Makes one model's calls to its server. Run each request inside `async with`, so that `owner` diagnoses its failure.
+    """Makes one model's calls to its server. Run each request inside `async with`, so that `owner` diagnoses its failure."""
 
-    `sender` follows no redirects. Once the server sends one, `fallback` is used instead.
-    """
-
-    def __init__(self, spec: ModelSpec, server: Server, sender: Sender, fallback: Sender, watch: ServerWatch) -> None:
+    def __init__(self, spec: ModelSpec, server: Server, pool: ConnectionPool, watch: ServerWatch) -> None:
         self.name, self.server, self.watch = spec.name, server, watch
-        self.sender, self.fallback = sender, fallback
+        self.pool = pool
         self.owner = ServerOwner()
         self.calls: set[Call[Any]] = set()
         self.is_open = True

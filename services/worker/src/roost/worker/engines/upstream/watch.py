@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-import httpx
+import aiohttp
 
-from roost.worker.engines.upstream.connections import open_response
+from roost.service.http.client import HttpClient
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.timeouts import scaled_timeout
@@ -35,7 +35,7 @@ class ServerWatch:
     silent for `min_stall_s`.
     """
 
-    def __init__(self, server: Server, client: httpx.AsyncClient, ttft: TtftLimit | None = None, min_stall_s: float = 0.0) -> None:
+    def __init__(self, server: Server, client: HttpClient, ttft: TtftLimit | None = None, min_stall_s: float = 0.0) -> None:
         self.ttft = ttft
         self._min_stall_s = min_stall_s
         self._server = server
@@ -183,10 +183,10 @@ class ServerWatch:
         try:
             async with (
                 scaled_timeout(within_s),
-                open_response(self._client, self._client.build_request("GET", f"{self._server.base_url}/models")),
+                await self._client.send("GET", f"{self._server.base_url}/models"),
             ):
                 return True
-        except TimeoutError, httpx.HTTPError:
+        except TimeoutError, aiohttp.ClientError:
             return False
 
     def __repr__(self) -> str:

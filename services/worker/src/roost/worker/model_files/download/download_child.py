@@ -11,7 +11,7 @@ from typing import Final
 from roost.cluster.errors import message_of
 from roost.cluster.models.sources import hub_file
 from roost.cluster.redaction import without_secrets
-from roost.worker.model_files.download.http_download import DownloadFailed, Unconvertible, download_client, emit_json, fetch_file
+from roost.worker.model_files.download.http_download import DownloadFailed, Unconvertible, emit_json, fetch_file
 from roost.worker.model_files.fetch_job import UNCONVERTIBLE
 from roost.worker.redirects import RedirectRefused
 lazy from roost.worker.model_files.download.hub_download import from_hub  # huggingface_hub takes 1 s to import
@@ -25,8 +25,7 @@ def from_web(url: str, folder: Path) -> tuple[Path, str]:
     The hash is always "", because a plain URL provides none.
     """
     path = folder / "file"
-    with download_client(url, TIMEOUT_S) as client:
-        fetch_file(client, url, path)
+    fetch_file(url, path, TIMEOUT_S, {})
     return path, ""
 
 

@@ -1,4 +1,5 @@
 """Download files over HTTP, resuming after a broken connection or a killed process."""
+# ruff: noqa: ASYNC240 - a download has its event loop to itself
 
 import errno
 import json
@@ -6,22 +7,23 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-import httpx
+import aiohttp
 
 from roost.cluster.errors import message_of
 from roost.cluster.sizes import format_size
+from roost.service.http.client import HttpClient, check_status
 from roost.worker.model_files.download.hub_access import rate_limit_s
 from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
-from roost.worker.redirects import RedirectRefused, redirect_hooks
+from roost.worker.redirects import RedirectRefused, source_client
 
 MAX_ATTEMPTS: Final = 5  # consecutive attempts without progress
 FIRST_PAUSE_S: Final = 0.1  # each further pause is 4 times longer; together they outlast a server restart
 MAX_RATE_LIMIT_S: Final = 900.0  # the longest total wait for a rate limit; the hub's limits reset every 5 minutes
-_BUSY: Final = (httpx.codes.REQUEST_TIMEOUT, httpx.codes.TOO_MANY_REQUESTS)
 
 
 class DownloadFailed(Exception):
@@ -30,6 +32,12 @@ class DownloadFailed(Exception):
 
 class Unconvertible(DownloadFailed):
     """The hub repository holds a model that Roost cannot convert to GGUF."""
+
+
+class _RateLimited(aiohttp.ClientError):
+    def __init__(self, headers: Mapping[str, str]) -> None:
+        super().__init__("the server returned 429 Too Many Requests")
+        self.headers = headers
 
 
 def emit_json(**what: str | int) -> None:
@@ -67,29 +75,24 @@ def check_disk_space(folder: Path, size_bytes: int, *, existing_bytes: int = 0) 
         raise DownloadFailed(f"it needs {format_size(size_bytes - existing_bytes)} but only {format_size(free)} are free in {folder}")
 
 
-def request_hooks(url: str) -> list[Callable[[httpx.Request], None]]:
-    """Return the hooks that limit the redirects from `url`, if this process downloads a confined model."""
-    return redirect_hooks(url, is_confined=bool(os.environ.get(CONFINED_VARIABLE)))
+def is_confined() -> bool:
+    """Return whether this process downloads a confined model."""
+    return bool(os.environ.get(CONFINED_VARIABLE))
 
 
-def download_client(url: str, timeout_s: float, headers: Mapping[str, str] | None = None) -> httpx.Client:
-    """Create a client for `url` that follows the redirects which the model may take."""
-    return httpx.Client(headers=headers, follow_redirects=True, timeout=timeout_s, event_hooks={"request": request_hooks(url)})
-
-
-def fetch_file(client: httpx.Client, url: str, path: Path) -> None:
+def fetch_file(url: str, path: Path, timeout_s: float, headers: Mapping[str, str]) -> None:
     """Download `url` to `path` with retries, resuming a partial file. Raises DownloadFailed, OSError."""
+    client = source_client(url, timeout_s, headers, is_confined=is_confined())
     failures, rate_limit = 0, RateLimit()
     while True:
         existing = path.stat().st_size if path.exists() else 0
         try:
-            if _fetch_rest(client, url, path, existing):
+            if client.run_blocking(_fetch_rest(client, url, path, existing)):
                 return
-        except RedirectRefused as error:
+        except (RedirectRefused, aiohttp.InvalidURL) as error:
             raise DownloadFailed(str(error)) from error
-        except httpx.HTTPError as error:
-            response = error.response if isinstance(error, httpx.HTTPStatusError) else None
-            if response is not None and response.status_code == httpx.codes.TOO_MANY_REQUESTS and rate_limit.wait(response.headers):
+        except aiohttp.ClientError as error:
+            if isinstance(error, _RateLimited) and rate_limit.wait(error.headers):
                 continue
             failures = 1 if path.exists() and path.stat().st_size > existing else failures + 1
             if failures == MAX_ATTEMPTS:
@@ -105,46 +108,45 @@ def fetch_file(client: httpx.Client, url: str, path: Path) -> None:
             ) from error
 
 
-def _fetch_rest(client: httpx.Client, url: str, path: Path, existing: int) -> bool:
+async def _fetch_rest(client: HttpClient, url: str, path: Path, existing: int) -> bool:
     """Download the rest of the file, or restart if it changed on the server. Return whether it is complete.
 
-    Raises httpx.HTTPError, DownloadFailed.
+    Raises aiohttp.ClientError, DownloadFailed.
     """
     version = path.with_name(f"{path.name}.version")  # the partial file's ETag or Last-Modified
     known = version.read_text(encoding="latin-1") if existing and version.exists() else ""
     headers = {
-        "Accept-Encoding": "identity",
         **({"Range": f"bytes={existing}-"} if existing else {}),
         **({"If-Range": known} if known else {}),
     }
-    with client.stream("GET", url, headers=headers) as response:
-        if response.status_code == httpx.codes.REQUESTED_RANGE_NOT_SATISFIABLE:
+    async with await client.send("GET", url, headers=headers, is_raw=True) as response:
+        if response.status == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
             if response.headers.get("content-range", "").endswith(f"/{existing}"):
                 return True
             path.unlink()
             return False
-        if response.status_code >= httpx.codes.INTERNAL_SERVER_ERROR or response.status_code in _BUSY:
-            response.raise_for_status()
-        if not response.is_success:
-            raise DownloadFailed(f"{url}: the server returned {response.status_code} {response.reason_phrase}")
-        if response.status_code == httpx.codes.PARTIAL_CONTENT and not response.headers.get("content-range", "").startswith(
-            f"bytes {existing}-"
-        ):
+        if response.status == HTTPStatus.TOO_MANY_REQUESTS:
+            raise _RateLimited(response.headers)
+        if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR or response.status == HTTPStatus.REQUEST_TIMEOUT:
+            check_status(response)
+        if response.status >= HTTPStatus.MULTIPLE_CHOICES:
+            raise DownloadFailed(f"{url}: the server returned {response.status} {response.reason}")
+        if response.status == HTTPStatus.PARTIAL_CONTENT and not response.headers.get("content-range", "").startswith(f"bytes {existing}-"):
             path.unlink()  # some caches return a different range than requested
             return False
-        if response.status_code != httpx.codes.PARTIAL_CONTENT:
+        if response.status != HTTPStatus.PARTIAL_CONTENT:
             existing = 0
-            version.write_text(_version(response.headers), encoding="latin-1")
+            version.write_text(_version(response.headers), "latin-1", "replace")
         size = existing + int(response.headers.get("content-length", 0))
         emit_json(size=size)
         check_disk_space(path.parent, size, existing_bytes=existing)
         with path.open("ab" if existing else "wb") as file:
-            for block in response.iter_raw():
+            async for block in response.content.iter_any():
                 file.write(block)
     return True
 
 
-def _version(headers: httpx.Headers) -> str:
+def _version(headers: Mapping[str, str]) -> str:
     """Return the validator for If-Range: a strong ETag, else Last-Modified, else ""."""
     tag = str(headers.get("etag", ""))
     return tag if tag.startswith('"') else str(headers.get("last-modified", ""))

@@ -9,12 +9,14 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-import httpx
+import aiohttp
+from yarl import URL
 
 from roost.cluster.errors import message_of
 from roost.cluster.models.sources import HubFile
 from roost.cluster.redaction import without_secrets
-from roost.worker.redirects import redirect_hooks
+from roost.service.http.client import HttpClient, Reply
+from roost.worker.redirects import source_client
 
 TIMEOUT_S: Final = 10.0
 MAX_PAGES: Final = 20  # of 1,000 files each
@@ -57,7 +59,7 @@ def file_url(environment: Mapping[str, str], file: HubFile) -> str:
 def hub_headers(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the header with the token, which is found as huggingface_hub does.
 
-    httpx drops the header on a redirect to another host.
+    The client drops the header on a redirect to another host.
     """
     home = environment.get("HF_HOME") or f"{environment.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
     token = environment.get("HF_TOKEN") or environment.get("HUGGING_FACE_HUB_TOKEN", "")
@@ -79,36 +81,32 @@ def list_repository(
     if is_offline(environment):
         raise Uninspected(f"the files of hf:{file.repository} cannot be listed while HF_HUB_OFFLINE is set")
     first = hub_url(environment, f"api/models/{file.repository}/tree/{quote(file.revision, safe='')}")
-    query, sizes = b"recursive=true", dict[str, int]()
-    hooks = {"request": redirect_hooks(first, is_confined=is_confined)}
-    headers = headers or hub_headers(environment)
+    query, sizes = "recursive=true", dict[str, int]()
+    client = source_client(first, timeout_s, headers or hub_headers(environment), is_confined=is_confined)
     wait = wait or partial(_wait_until, time.monotonic() + timeout_s)
     try:
-        with httpx.Client(headers=headers, follow_redirects=True, timeout=timeout_s, event_hooks=hooks) as client:
-            for _ in range(MAX_PAGES):
-                # Only the query of a next page is used, so the token stays with this host.
-                response = _get(client, httpx.URL(first, query=query), wait)
-                if response.status_code in (401, 403, 404):
-                    raise Uninspected(
-                        f"hf:{file.repository} does not exist, or needs a token (HF_TOKEN, where Roost runs)", is_invalid=True
-                    )
-                sizes |= {str(each["path"]): int(each["size"]) for each in response.raise_for_status().json() if each["type"] == "file"}
-                if "next" not in response.links:
-                    break
-                query = httpx.URL(response.links["next"]["url"]).query
-    except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError, LookupError, TypeError) as error:
+        for _ in range(MAX_PAGES):
+            # Only the query of a next page is used, so the token stays with this host.
+            reply = _get(client, f"{first}?{query}", wait)
+            if reply.status in (401, 403, 404):
+                raise Uninspected(f"hf:{file.repository} does not exist, or needs a token (HF_TOKEN, where Roost runs)", is_invalid=True)
+            sizes |= {str(each["path"]): int(each["size"]) for each in reply.json() if each["type"] == "file"}
+            if "next" not in reply.response.links:
+                break
+            query = URL(reply.response.links["next"]["url"]).raw_query_string
+    except (aiohttp.ClientError, OSError, ValueError, LookupError, TypeError) as error:
         raise Uninspected(
             f"the files of hf:{file.repository} cannot be listed at {hub_url(environment, '')} (HF_ENDPOINT): {message_of(error)}"
         ) from error
     return sizes
 
 
-def _get(client: httpx.Client, url: httpx.URL, wait: WaitOut) -> httpx.Response:
+def _get(client: HttpClient, url: str, wait: WaitOut) -> Reply:
     """Send a request, and again after each rate limit that `wait` has waited out."""
     pause_s = 1
-    while (response := client.get(url)).status_code == httpx.codes.TOO_MANY_REQUESTS and wait(response.headers, pause_s):
+    while (reply := client.call_blocking("GET", url)).status == 429 and wait(reply.response.headers, pause_s):
         pause_s *= 2
-    return response
+    return reply
 
 
 def _wait_until(deadline: float, headers: Mapping[str, str], default_s: int) -> bool:

@@ -23,12 +23,11 @@ from roost.worker.model_files.download.http_download import (
     DownloadFailed,
     RateLimit,
     Unconvertible,
-    download_client,
     fetch_file,
-    request_hooks,
+    is_confined,
 )
 from roost.worker.model_files.download.hub_access import file_url, list_repository
-from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
+from roost.worker.redirects import redirect_guard
 
 MAX_TIMEOUT_S: Final = 86_400  # users set years to mean none, which overflows in the library's HTTP client
 _NOT_FOUND: Final = 404
@@ -42,7 +41,8 @@ def hub_session(repository: str) -> Iterator[None]:
     """Limit the library's redirects and timeouts, and convert the errors of the hub and of a conversion to DownloadFailed, with a fix."""
     constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, MAX_TIMEOUT_S)
     constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, MAX_TIMEOUT_S)
-    get_session().event_hooks["request"] += request_hooks(constants.ENDPOINT)
+    if guard := redirect_guard(constants.ENDPOINT, is_confined=is_confined()):
+        get_session().event_hooks["request"].append(lambda request: guard(str(request.url)))
     try:
         yield
     except GatedRepoError as error:
@@ -90,9 +90,8 @@ def sha256_in(etag: str) -> str:
 
 def top_level_files(repository: HubFile) -> list[str]:
     """Return the names of the files that are in no folder, waiting out the Hub's rate limit. Raises Uninspected, DownloadFailed."""
-    is_confined = bool(os.environ.get(CONFINED_VARIABLE))
     timeout_s = constants.HF_HUB_DOWNLOAD_TIMEOUT
-    sizes = list_repository(repository, os.environ, timeout_s, headers=build_hf_headers(), is_confined=is_confined, wait=RateLimit().wait)
+    sizes = list_repository(repository, os.environ, timeout_s, headers=build_hf_headers(), is_confined=is_confined(), wait=RateLimit().wait)
     return [name for name in sizes if "/" not in name]
 
 
@@ -103,5 +102,4 @@ def needs_library(size_bytes: int) -> bool:
 
 def transfer(file: HubFile, path: Path) -> None:
     """Download a file to `path`, resuming what is there. Raises DownloadFailed, OSError."""
-    with download_client(constants.ENDPOINT, constants.HF_HUB_DOWNLOAD_TIMEOUT, build_hf_headers()) as client:
-        fetch_file(client, file_url(os.environ, file), path)
+    fetch_file(file_url(os.environ, file), path, constants.HF_HUB_DOWNLOAD_TIMEOUT, build_hf_headers())

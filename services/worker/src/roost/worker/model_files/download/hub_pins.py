@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-import httpx
+import aiohttp
 
 from roost.cluster.errors import RoostError
 from roost.cluster.models.hub_choice import source_of
@@ -12,6 +12,7 @@ from roost.cluster.models.hub_pin import COMMIT, FILE_SHA256, HUB_NAME, pin_in
 from roost.cluster.models.sources import hub_file, needs_file_choice
 from roost.worker.model_files.download.hub_access import Uninspected, file_url, hub_headers, is_offline
 from roost.worker.model_files.download.hub_names import choose_on_hub
+from roost.worker.redirects import source_client
 
 TIMEOUT_S = 3.0  # a model is added without a pin rather than late
 
@@ -23,15 +24,17 @@ def read_pin(source: str, environment: Mapping[str, str], config: str = "config.
     """
     if not source.startswith("hf:") or is_offline(environment):
         return {}
-    with suppress(Uninspected, RoostError, httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError):
+    with suppress(Uninspected, RoostError, aiohttp.ClientError, OSError, UnicodeError):
         if needs_file_choice(source) and (chosen := choose_on_hub(source, environment)) is not None:
             source = source_of(hub_file(source), chosen)
         model = hub_file(source)
         file = replace(model, path=model.path or config)
-        with httpx.Client(headers=hub_headers(environment), timeout=TIMEOUT_S) as client:  # the redirect has the headers
-            headers = client.head(file_url(environment, file)).headers
-            sha256 = headers.get("x-linked-etag", "").strip('"') if model.path else ""
-            pin = pin_in({COMMIT: headers.get("x-repo-commit"), FILE_SHA256: sha256})
-            if pin is not None and not client.head(file_url(environment, replace(file, revision=pin.commit))).is_error:
-                return {COMMIT: pin.commit, FILE_SHA256: pin.sha256, HUB_NAME: source.lower()}
+        url = file_url(environment, file)
+        client = source_client(url, TIMEOUT_S, hub_headers(environment), is_confined=False)
+        client.redirects = ()  # the redirect itself has the headers
+        headers = client.call_blocking("HEAD", url).response.headers
+        sha256 = headers.get("x-linked-etag", "").strip('"') if model.path else ""
+        pin = pin_in({COMMIT: headers.get("x-repo-commit"), FILE_SHA256: sha256})
+        if pin is not None and client.call_blocking("HEAD", file_url(environment, replace(file, revision=pin.commit))).response.ok:
+            return {COMMIT: pin.commit, FILE_SHA256: pin.sha256, HUB_NAME: source.lower()}
     return {}

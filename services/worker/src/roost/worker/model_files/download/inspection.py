@@ -12,7 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-import httpx
+import aiohttp
 
 from roost.cluster.errors import message_of
 from roost.cluster.models.hub_choice import source_of
@@ -20,6 +20,7 @@ from roost.cluster.models.sources import file_name, hub_file, is_hub_repository,
 from roost.cluster.names import printable
 from roost.cluster.values import table
 from roost.service.gguf.header import MAGIC, later_shard_number, read_shape, shards_of
+from roost.service.http.client import check_status, trusted_certificates
 from roost.worker.checksums import short_digest
 from roost.worker.engines.command.families.shape import context_of
 from roost.worker.model_files.convert.llama_shape import llama_shape
@@ -27,7 +28,7 @@ from roost.worker.model_files.convert.model_config import UnsupportedModel
 from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
 from roost.worker.model_files.download.hub_access import TIMEOUT_S, Uninspected, file_url, hub_headers
 from roost.worker.model_files.download.hub_names import choose_on_hub
-from roost.worker.redirects import RedirectRefused, async_redirect_hooks
+from roost.worker.redirects import RedirectRefused, source_client
 
 HEAD_BYTES: Final = 2 * 1024 * 1024  # has a GGUF file's dimensions, which come before its vocabulary
 MAX_NAME: Final = 64  # characters of an architecture or a data type
@@ -140,22 +141,20 @@ def _json(content: bytes) -> Mapping[str, object]:
 
 async def read_from_web(environment: Mapping[str, str], source: str, count: int, *, is_confined: bool = False) -> tuple[bytes, int]:
     """Read the start of a hub file or a URL. See `ReadStart`."""
-    url, headers = source, {"Accept-Encoding": "identity", "Range": f"bytes=0-{count - 1}"}
+    url, headers = source, {"Range": f"bytes=0-{count - 1}"}
     if source.startswith("hf:"):
         url = file_url(environment, hub_file(source))
         headers |= hub_headers(environment)
+    client = source_client(url, TIMEOUT_S, headers, is_confined=is_confined)
+    client.tls = lambda: _tls_context(os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
     try:
-        hooks = async_redirect_hooks(url, is_confined=is_confined)
-        tls = await asyncio.to_thread(_tls_context, os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
-        async with (
-            httpx.AsyncClient(follow_redirects=True, timeout=TIMEOUT_S, verify=tls, event_hooks={"request": hooks}) as client,
-            client.stream("GET", url, headers=headers) as response,
-        ):
-            if (status := response.status_code) in (401, 403, 404):
+        async with client, await client.send("GET", url) as response:
+            if (status := response.status) in (401, 403, 404):
                 why = "does not exist" if status == 404 else "does not exist, or needs a token (HF_TOKEN, where Roost runs)"
                 raise Uninspected(f"{source} {why}", is_invalid=True)
+            check_status(response)
             start = bytearray()
-            async for block in response.raise_for_status().aiter_bytes():
+            async for block in response.content.iter_any():
                 start += block
                 if len(start) >= count:
                     break
@@ -163,11 +162,11 @@ async def read_from_web(environment: Mapping[str, str], source: str, count: int,
             return bytes(start), int(size) if size.isdecimal() else 0
     except RedirectRefused as error:
         raise Uninspected(f"{source} cannot be read: {error}") from error
-    except (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError) as error:
+    except (aiohttp.ClientError, OSError, UnicodeError) as error:
         raise Uninspected(f"{source} cannot be reached: {message_of(error)}") from error
 
 
 @lru_cache(maxsize=1)
 def _tls_context(*_variables: str | None) -> ssl.SSLContext:
     """Load the trusted certificates once for all of a model's files, since that takes tens of milliseconds."""
-    return httpx.create_ssl_context()
+    return trusted_certificates()

@@ -7,8 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-import httpx
-
+from roost.service.http.client import HttpClient
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.command.crash_backoff import FIRST_DELAY_S, MAX_DELAY_S, STABLE_S
 from roost.worker.engines.command.launch import DEFAULT_STOP_TIMEOUT_S, Launch
@@ -27,6 +26,7 @@ HEARTBEAT_S: Final = 2.0  # vLLM stops waiting for a dead server within twice th
 CALL_TIMEOUT_S: Final = 20.0  # of vLLM's calls to the server
 HUNG_S: Final = 60.0
 HEALTH: Final = "/healthcheck"
+HEALTH_TIMEOUT_S: Final = 5.0
 # It serves every model, so it gets none of one model's variables.
 _INHERITED: Final = ("PATH", "HOME", "TMPDIR", "LANG", "LD_LIBRARY_PATH", "PYTHONPATH", "PYTHONUNBUFFERED", "VIRTUAL_ENV", "CONDA_PREFIX")
 _ENVIRONMENT: Final = {"CUDA_VISIBLE_DEVICES": "-1", "HIP_VISIBLE_DEVICES": "-1"}
@@ -151,8 +151,7 @@ class CacheServer:
             launcher = in_vllm_python("-c", _MAIN, json.dumps(dict(launch.environment)), sitecustomize.__file__, *arguments)
             process = launch.start((), output, held, launcher=launcher)
             try:
-                transport = httpx.AsyncHTTPTransport(uds=root.socket_path, verify=False)  # no TLS, so load no certificates
-                async with httpx.AsyncClient(trust_env=False, transport=transport) as client:
+                async with HttpClient(timeout_s=HEALTH_TIMEOUT_S, socket_path=root.socket_path) as client:
                     if why := await wait_ready(process, client, root, HEALTH, IMPORT_TIMEOUT_S):
                         await process.stop()
                         return output.with_last_lines(why), 0.0

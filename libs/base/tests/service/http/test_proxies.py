@@ -2,7 +2,7 @@
 
 import pytest
 
-from roost.worker.engines.upstream.proxies import is_local_host, matches_no_proxy, proxy_from_environment, proxy_to
+from roost.service.http.proxies import is_local_host, matches_no_proxy, proxy_from_environment, proxy_to
 
 NEAR = """127.0.0.1 127.9.9.9 ::1 10.1.2.3 192.168.0.7 172.31.0.1 169.254.1.1 100.64.0.5 fd00::1 fe80::1%eth0 ::ffff:10.0.0.1
 localhost LOCALHOST box.localhost localhost."""
