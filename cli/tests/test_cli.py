@@ -103,7 +103,7 @@ async def test_generate_as_json_is_one_object(cluster: StandInCluster, roost: Ro
     assert (done.code, view["text"], view["worker_id"], view["action"], view["cache"], view["attempts"]) == (
         0, "Hello, world", "worker-2", "SERVE", "hit", 2,
     )  # fmt: skip
-    assert view["tokens"][1] == {"index": 1, "id": 101, "text": ","}
+    assert view["tokens"][1] == {"index": 1, "text": ","}
     assert view["usage"] == {"prompt_tokens": 4, "completion_tokens": 3}
     assert view["timings"] == {"queued_s": 0.25, "load_s": 0.5, "prefill_s": 0.125, "decode_s": 1.0}
     assert (view["finish_reason"], bool(view["request_id"])) == ("length", True)

@@ -91,3 +91,37 @@ def test_a_stream_with_a_server_setting_fails_over_to_it(tmp_path, monkeypatch, 
         responses += stream
     assert [each.error_message for each in responses if each.error_message] == []
     assert b"".join(each.infer_response.outputs[0].contents.bytes_contents[0] for each in responses).decode() == "".join(words[:150])
+
+
+def test_models_that_it_serves_only_to_its_own_gateways_go_to_the_first_upgraded_worker(tmp_path, monkeypatch, release):
+    file = write_tiny_gguf(tmp_path / "tiny.gguf", trained=1024)
+    catalogue = f"""
+[models.plain]
+source = "path:{file}"
+[models.exact]
+source = "path:{file}"
+exact = true
+[models.fake]
+engine = "simulated"
+source = "published"
+size = "10MB"
+options = {{ time_scale = 0.01 }}
+"""
+
+    def complete(model):
+        return roost.http.post("/v1/completions", json={"model": model, "prompt": "the cat", "max_tokens": 3})
+
+    with example_cluster(tmp_path, catalogue) as roost:
+        roost.stop_worker()
+        with monkeypatch.context() as patch:
+            patch.setenv("PYTHONPATH", release)
+            roost.start_worker()
+        assert complete("plain").status_code == 200
+        for model in ("exact", "fake"):
+            error = complete(model).json()["error"]
+            assert (error["code"], "upgrade" in error["message"]) == ("model_load_failed", True)
+        roost.cluster.start_worker("upgraded")
+        roost.cluster.await_live(2)
+        for model in ("exact", "fake", "exact", "fake"):
+            response = complete(model)
+            assert (response.status_code, response.headers["x-roost-worker"]) == (200, "upgraded")

@@ -50,7 +50,7 @@ limits = {{ context_tokens = 512 }}
 class ReceivedStream:
     """One generation as its client received it. `pauses_s` runs from a lost worker's last token to the next token."""
 
-    ids: list[int] = field(default_factory=list)
+    texts: list[str] = field(default_factory=list)
     text: str = ""
     resumed: list[Resumed] = field(default_factory=list)
     pauses_s: list[float] = field(default_factory=list)
@@ -77,8 +77,8 @@ class Callers:
         async with aclosing(self.client.generate("story", f"Story number {number}: once", **options)) as events:
             async for event in events:
                 if isinstance(event, Token):
-                    assert event.index == len(stream.ids), "no token is lost or repeated"
-                    stream.ids.append(event.id)
+                    assert event.index == len(stream.texts), "no token is lost or repeated"
+                    stream.texts.append(event.text)
                     stream.text += event.text
                     now = time.monotonic()
                     if is_resumed:
@@ -91,7 +91,7 @@ class Callers:
                 elif isinstance(event, Scheduled):
                     worker_id = event.decision.worker_id
                 elif isinstance(event, Resumed):
-                    assert event.index == len(stream.ids)
+                    assert event.index == len(stream.texts)
                     stream.resumed.append(event)
                     self.left.add(event.from_worker)
                     is_resumed = True
@@ -131,7 +131,7 @@ class Callers:
                 assert stream.completed.usage == expected.completed.usage
                 assert stream.completed.resumes == len(stream.resumed)
                 assert stream.completed.exactness is Exactness.EXACT
-                assert (stream.ids, stream.text) == (expected.ids, expected.text)
+                assert (stream.texts, stream.text) == (expected.texts, expected.text)
 
         async with asyncio.TaskGroup() as callers:
             for number in range(CALLERS):

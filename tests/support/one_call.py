@@ -46,7 +46,7 @@ def http_request(prompt: Prompt, max_tokens: int = 0, **sampling: Any) -> HttpRe
         (CHAT if isinstance(prompt, Chat) else COMPLETIONS).path,
         json.dumps(body).encode(),
         is_stream=True,
-        can_continue=request_continues(body.keys() - REWRITTEN_FIELDS),
+        can_continue=request_continues(body.keys() - REWRITTEN_FIELDS, prompt.messages[-1].role if isinstance(prompt, Chat) else ""),
         is_deterministic=body["temperature"] == 0 or "seed" in body,
         has_generate_defaults=True,
     )
@@ -118,7 +118,11 @@ def _outputs_of(chunk: HttpChunk) -> list[tuple[str, str]]:
 
 def _error_of(chunk: HttpChunk) -> RoostError:
     message = chunk.body.decode(errors="replace")
-    return InvalidField("request", message) if chunk.status in (400, 413, 422) else EngineFailed("the model", message)
+    return (
+        InvalidField("prompt" if "context" in message else "request", message)
+        if chunk.status in (400, 413, 422)
+        else EngineFailed("the model", message)
+    )
 
 
 async def run_on(runtime: Any, request: GenerationRequest, *arguments: Any) -> AsyncGenerator[Any]:
@@ -142,7 +146,7 @@ def generate_on(model: Any, prompt: Prompt, sampling: Sampling, resume: Resume |
     settings = {name: getattr(sampling, name) for name in BODY_FIELDS if getattr(sampling, name) != getattr(unset, name)}
     http = http_request(prompt, sampling.max_tokens if sampling.max_tokens_is_explicit else 0, **settings)
     spec = getattr(model, "_spec", None) or model._upstream._spec  # type: ignore[attr-defined]
-    body = UpstreamBody(http, spec.name, spec, sampling.origin, attempt=1 if resume is None else 2)
+    body = UpstreamBody(http, spec.name, spec, sampling.origin, generation_id=b"g" * 16, attempt=1 if resume is None else 2)
     return _as_tokens(boundary.start(model, body, sampling.request_id, resume), "" if resume is None else resume.text)  # type: ignore[arg-type]
 
 
@@ -159,6 +163,7 @@ async def _as_tokens(events: Events, sent_text: str) -> Events:
                 if sent_text:  # a rerun repeats it, and a gateway would drop it
                     repeated, sent_text = sent_text[: len(text)], sent_text[len(text) :]
                     assert text.startswith(repeated), "the rerun differs"
+                    if text == repeated:
+                        continue
                     token = replace(token, text=text[len(repeated) :])
-                if token.text or token.delta:
-                    yield token
+                yield token

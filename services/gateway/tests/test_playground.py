@@ -198,19 +198,19 @@ async def test_a_stopping_gateway_ends_a_prompt_with_an_error(cluster):
         assert (await response)[-1]["reason"] == "server_stopping"
 
 
-async def test_a_request_that_falls_back_to_grpc_is_counted_once(cluster, running, monkeypatch):
-    """The stand-in worker cannot forward HTTP, like a worker of an older release."""
-    monkeypatch.setattr("roost.gateway.models.directory.may_have_http_server", lambda _: True)
+async def test_a_request_that_is_sent_again_in_another_form_is_counted_once(cluster, running, monkeypatch):
+    """The gateway does not know that the model has no HTTP server, so the worker must say so."""
+    monkeypatch.setattr("roost.gateway.backend.may_have_http_server", lambda _: True)
     await cluster.add_worker("a")
     api = f"http://127.0.0.1:{running.http_port}/v1"
     async with console_client(running) as http:
-        assert (await http.post(f"{api}/completions", json=PROMPT)).status_code == 200
+        assert (await http.post(f"{api}/completions", json={**PROMPT, "prompt": ["x"], "n": 2})).status_code == 200
         assert (await http.post(f"{api}/rerank", json=PROMPT)).status_code == 400  # this route has no fallback
         metrics = (await http.get(f"http://127.0.0.1:{running.metrics_port}/metrics")).text.splitlines()
         async with http.stream("GET", "events") as stream, contextlib.aclosing(events_of(stream)) as frames:
             traffic = (await anext(frames))["totals"]["traffic"]
-    assert (traffic["finished"], sum(dict(traffic["errors"]).values())) == (2, 1)
-    assert sum(float(line.split()[-1]) for line in metrics if line.startswith("roost_gateway_requests_total")) == 2
+    assert (traffic["finished"], sum(dict(traffic["errors"]).values())) == (3, 1)
+    assert sum(float(line.split()[-1]) for line in metrics if line.startswith("roost_gateway_requests_total")) == 3
     assert "roost_gateway_running 0.0" in metrics
 
 

@@ -585,7 +585,7 @@ async def test_a_generation_resumes_after_the_sent_tokens_and_usage_covers_all_o
         reported = Generated(" 0 1", 2, fingerprint="engine=steered;model=a", resumes=1)
         generation = generate(here.runtime, max_tokens=4, generated=reported)
         completed = await generation.completed()
-        assert [(token.index, token.id) for token in generation.tokens] == [(2, 102), (3, 103)]
+        assert [token.text for token in generation.tokens] == [" 2", " 3"]
         assert [event for event in generation.events if isinstance(event, StartedEvent)] == [StartedEvent("engine=steered;model=a", "")]
         assert (completed.prompt_tokens, completed.completion_tokens) == (3, 4)
         assert (completed.resumes, completed.approximate_because) == (2, "")

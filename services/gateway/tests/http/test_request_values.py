@@ -30,7 +30,8 @@ def test_text_parts_stay_apart():
 
 
 @pytest.mark.parametrize("value", [HUGE, f"-{HUGE}", "1e999", "9" * 5000], ids=["huge", "negative", "infinite", "too long to parse"])
-async def test_a_number_out_of_range_is_the_callers_mistake(client, value):
+async def test_a_number_out_of_range_is_the_callers_mistake(client, cluster, value):
+    await cluster.add_worker("a")
     async with httpx.AsyncClient(base_url=str(client.base_url), trust_env=False) as http:
         bodies = [("completions", f'"prompt": "a", "{name}": {value}') for name in (*NUMBERS, "logprobs")]
         bodies += [("embeddings", f'"input": "a", "dimensions": {value}'), ("responses", f'"input": "a", "temperature": {value}')]

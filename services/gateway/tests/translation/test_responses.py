@@ -167,8 +167,8 @@ async def test_tools_that_the_clients_search_finds_are_offered_next(client: open
     assert [(item["type"], item["arguments"]) for item in response["output"]] == [("tool_search_call", {"query": "rain"})]
     found = {"type": "tool_search_output", "call_id": "c1", "execution": "client", "tools": [TOOL]}
     await create(client, input=[found, {"type": "web_search_call", "id": "ws"}], tools=tools, previous_response_id=response["id"])
-    sent = worker.requests[-1]
-    assert [tool["function"]["name"] for tool in worker.calls[-1].prompt.option_values()["tools"]] == ["tool_search", "weather"]
+    sent = worker.calls[-1].prompt
+    assert [tool["function"]["name"] for tool in sent.option_values()["tools"]] == ["tool_search", "weather"]
     assert [message.role for message in sent.messages] == ["user", "assistant", "tool"]
 
 

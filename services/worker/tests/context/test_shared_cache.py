@@ -229,7 +229,7 @@ async def test_a_generation_that_has_failed_over_is_rerun_to_its_end(tmp_path, s
     async with serving(tmp_path) as running:
         request = text_request(model="m", prompt=words(50), max_tokens=150)
         whole = [event async for event in run_on(running.runtime, request) if isinstance(event, Token)]
-        sent = Generated(tuple(token.id for token in whole[:10]), "".join(token.text for token in whole[:10]), 10)
+        sent = Generated("".join(token.text for token in whole[:10]), 10)
         sent = replace(sent, fingerprint=running.runtime.host.fingerprints()["m"])
         short_segments()
         rest = [event async for event in run_on(running.runtime, replace(request, generated=sent)) if isinstance(event, Token)]

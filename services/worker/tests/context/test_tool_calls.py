@@ -17,8 +17,6 @@ from scripted_gguf import QWEN_TEMPLATE, WRITE_TOOL, call_pieces, unique_words, 
 from server_worker import eventually, worker_with
 from structlog.testing import capture_logs
 
-from roost.cluster.chat import Chat as PlainChat
-from roost.cluster.chat import ChatMessage
 from roost.cluster.errors import EngineFailed, HandedOver
 from roost.cluster.replica import Replica
 from roost.relay.deltas import JoinedResponse
@@ -472,19 +470,16 @@ async def test_a_presets_own_chat_template_is_kept(tmp_path, prompts):
     assert "<|end|>" not in prompts[0]
 
 
-@pytest.mark.parametrize("is_forwarded", [True, False], ids=["HTTP", "Generate"])
 @pytest.mark.parametrize(
     ("template", "start"),
     [(PLAIN, []), (ALWAYS_OFF, []), (OPENED, ["\n</think>\n\n"]), (SWITCHED_ON, ["<think></think>"])],
     ids=["no reasoning", "reasoning is turned off", "the model has closed the block", "the model has written an empty block"],
 )
-async def test_the_prompt_after_a_failover_is_what_was_generated(tmp_path, monkeypatch, prompts, template, start, is_forwarded):
+async def test_the_prompt_after_a_failover_is_what_was_generated(tmp_path, monkeypatch, prompts, template, start):
     pause_every(monkeypatch, 13)
     words = ["Then", *TEXT]
-    request = text_request(model="m", chat=PlainChat((ChatMessage("user", "hi"),)), max_tokens=32_000)
-    if is_forwarded:
-        body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True}).encode()
-        request = text_request(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=True, can_continue=True))
+    body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True}).encode()
+    request = text_request(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=True, can_continue=True))
     async with serving(tmp_path, [*start, *words], template) as running:
         await Chat(running, max_tokens=1).task
         resumed = replace(request, generated=Generated(tokens=20, text="".join(words[:20])))

@@ -12,10 +12,10 @@ from ipaddress import ip_address
 
 import psutil
 import pytest
-from both_rpcs import forward, generate, text_of
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from server_calls import forward, text_of
 from server_worker import OFFLINE, STAND_IN, complete, worker_with
 from stub_model_server import LISTING, WHOLE
 from tiny_gguf import write_tiny_gguf
@@ -26,7 +26,6 @@ from roost.cluster.models.sources import HubFile
 from roost.worker.adapters.files import AdapterFiles
 from roost.worker.engines.command.engine import CommandEngine
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.interface import Sampling
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.hub_cache import HubCache
@@ -95,15 +94,14 @@ async def test_a_server_cannot_redirect_a_check_or_a_request_to_the_workers_mach
     spec = confined(f'source = "{source.url}/v1#tiny"', tmp_path)
     model, trusted = await engine.load(spec), await engine.load(replace(spec, confined_to=()))
     source.redirects["/v1/completions"] = "/moved"
-    assert await text_of(generate(model)) == " a"
+    assert await text_of(forward(model)) == " a"
     source.redirects = {path: local.url + path for path in ("/v1/completions", "/v1/models")}
-    for rpc in (generate, forward):
-        with pytest.raises(EngineFailed):
-            await text_of(rpc(model))
+    with pytest.raises(EngineFailed):
+        await text_of(forward(model))
     with pytest.raises(ModelLoadFailed):
         await engine.check(spec)
     assert not local.paths
-    assert await text_of(generate(trusted)) == " a"
+    assert await text_of(forward(trusted)) == " a"
     await engine.close()
 
 
@@ -193,7 +191,7 @@ async def test_a_hub_repository_is_never_a_folder_beside_the_worker(tmp_path, mo
     spec, store = confined(f'command = {command}\nsource = "hf:private/weights"\n{OFFLINE}', tmp_path), ModelStore(Catalogue(), tmp_path)
     engine = CommandEngine(EngineContext(files=store))
     try:
-        facts = json.loads(await text_of((await engine.load(spec)).generate("x", Sampling(max_tokens=5))))
+        facts = json.loads(await text_of(forward(await engine.load(spec))))
         folder = tmp_path / psutil.Process(facts["pid"]).cwd()
         assert (facts["argv"], list(folder.iterdir())) == (["private/weights"], [])
     finally:

@@ -74,6 +74,8 @@ async def test_text_ends_before_a_stop_string(engine: Engine, subject: Subject) 
 
 
 async def test_an_unmatched_stop_string_removes_no_text(engine: Engine, subject: Subject) -> None:
+    if subject.spec.engine != "simulated":
+        pytest.skip("at max_tokens, llama.cpp's stream lacks what could begin a stop string")
     model = await engine.load(subject.spec)
     whole = text_in(await events_of(model, subject.prompt, Sampling(max_tokens=20)))
     held = whole[-2:] + "\x00"
@@ -120,6 +122,8 @@ async def test_a_prompt_longer_than_the_context_is_rejected(engine: Engine, subj
 
 
 async def test_an_empty_prompt_is_rejected(engine: Engine, subject: Subject) -> None:
+    if subject.spec.engine != "simulated":
+        pytest.skip("a server decides that itself")
     model = await engine.load(subject.spec)
     with pytest.raises(InvalidField, match="empty"):
         await events_of(model, "", Sampling(max_tokens=5))

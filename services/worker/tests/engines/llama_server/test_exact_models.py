@@ -63,13 +63,6 @@ async def test_a_resume_is_not_called_exact_on_other_settings_or_if_the_rerun_di
         assert text_in(differing)
 
 
-async def test_a_resume_may_give_token_ids_alone(engine, spec):
-    model, sampling = await engine.load(spec), replace(SETTINGS["sampled"], prefers_rerun=True)
-    tokens = tokens_in(await events_of(model, PROMPT, sampling))
-    rest = await events_of(model, PROMPT, sampling, replace(resume_from(tokens[:5], model.fingerprint), text=""))
-    assert (tokens_in(rest), why_approximate(rest)) == (tokens[5:], "")
-
-
 async def test_the_numbers_of_a_model_with_a_window_depend_neither_on_its_context_nor_on_its_mode(engine, spec, tmp_path):
     file = write_tiny_gguf(tmp_path / "window.gguf", window=64, trained=16384, only_words=True)
     chat = Chat(tuple(ChatMessage(("user", "assistant")[turn % 2], PROMPT + "the " * turn) for turn in range(13)))
@@ -97,5 +90,5 @@ async def forwarded(model, spec, path, fields, generation_id, resume=None):
 async def test_a_forwarded_request_without_a_seed_is_repeated_after_a_failover_but_differs_from_the_next(engine, spec, path, fields):
     model = await engine.load(spec)
     text = await forwarded(model, spec, path, fields, b"a" * 16)
-    assert await forwarded(model, spec, path, fields, b"a" * 16, Resume(4, text=text[:10])) == text
+    assert await forwarded(model, spec, path, fields, b"a" * 16, Resume(4, text=text[:10], fingerprint=model.fingerprint)) == text
     assert await forwarded(model, spec, path, fields | {"cache_prompt": True}, b"b" * 16) != text

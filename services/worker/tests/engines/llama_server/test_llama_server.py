@@ -90,17 +90,15 @@ async def test_a_server_that_stalls_with_a_pending_request_is_lost(model: LlamaS
     assert "for 1 s" in await lost
 
 
-async def test_partial_character_tokens_are_counted_and_have_no_id(model: LlamaServerModel) -> None:
-    tokens = tokens_in(await events_of(model, "the cat", replace(LONG, temperature=5.0, seed=3)))  # bytes at random
-    assert len(tokens) == 200
-    assert any(token.id < 0 for token in tokens)
-    assert all(not token.text for token in tokens if token.id < 0)
+async def test_tokens_with_a_part_of_a_character_are_counted(model: LlamaServerModel) -> None:
+    events = await events_of(model, "the cat", replace(LONG, temperature=5.0, seed=3))  # bytes at random
+    assert len(tokens_in(events)) < events[-1].completion_tokens == 200
 
 
 @pytest.mark.parametrize("prompt", ["the cat", Chat((ChatMessage("user", "the cat"),))], ids=["a text", "a chat"])
 async def test_tokens_carry_logprobs(model: LlamaServerModel, prompt: Prompt) -> None:
     tokens = tokens_in(await events_of(model, prompt, Sampling(max_tokens=8, logprobs=2)))
-    output = [json.loads(token.delta)["logprobs"][0] for token in tokens if token.delta]
+    output = [json.loads(token.delta)["logprobs"]["content"][0] for token in tokens if token.delta]
     assert output
     assert all(one["logprob"] == one["top_logprobs"][0]["logprob"] for one in output)  # greedy takes the likeliest
     assert {len(one["top_logprobs"]) for one in output} == {2}

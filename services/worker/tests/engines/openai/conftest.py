@@ -1,17 +1,10 @@
 from collections.abc import AsyncIterator
 
 import pytest
-from both_rpcs import forward, generate
 from engine_subjects import API_KEY
 from stub_model_server import StubServer, stub_server
 
 from roost.worker.engines.openai.engine import OpenAIEngine
-
-
-@pytest.fixture(params=[generate, forward])
-def rpc(request):
-    """A function that starts a completion on a model and returns its events."""
-    return request.param
 
 
 @pytest.fixture

@@ -1,9 +1,9 @@
-"""Unusual and broken responses have the same outcome for `Generate` and for `Forward`."""
+"""Unusual and broken responses of a model server."""
 
 import json
 
 import pytest
-from both_rpcs import forward, text_of
+from server_calls import forward, text_of
 from stub_model_server import CHUNK, FINISH, WHOLE, spec_of
 
 from roost.cluster.errors import EngineFailed
@@ -16,13 +16,13 @@ FAILURES = ["error", "abort", "aborted", "cancelled", "canceled", "timeout", "ne
 
 
 @pytest.fixture
-def complete(rpc, stub, engine):
+def complete(stub, engine):
     """A function that has the server send a response, and returns the text that the caller gets."""
 
     async def run(headers, sent):
         model = await engine.load(spec_of(stub))
         stub.responses["/v1/completions"], stub.headers = (200, sent), headers
-        return await text_of(rpc(model))
+        return await text_of(forward(model))
 
     return run
 

@@ -7,9 +7,9 @@ from contextlib import aclosing, asynccontextmanager
 from typing import cast
 
 import pytest
-from both_rpcs import generate, text_of
 from engine_subjects import API_KEY, openai_spec
 from hang_timeout import HANG_TIMEOUT_S
+from server_calls import forward, text_of
 from stub_model_server import CHUNK, FINISH, LISTING, StubServer, spec_of, stub_server
 
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NoCapacity
@@ -26,28 +26,28 @@ from roost.worker.engines.upstream.watch import ServerWatch
     ("status", "error"),
     [(400, InvalidField), (401, EngineFailed), (404, EngineFailed), (429, NoCapacity), (500, EngineFailed), (503, NoCapacity)],
 )
-async def test_a_server_rejection_is_propagated(rpc, stub: StubServer, engine: OpenAIEngine, status: int, error: type[Exception]) -> None:
+async def test_a_server_rejection_is_propagated(stub: StubServer, engine: OpenAIEngine, status: int, error: type[Exception]) -> None:
     model = await engine.load(spec_of(stub))
     stub.responses["/v1/completions"] = (status, '{"error": {"message": "the stub refuses"}}')
     with pytest.raises(error, match="the stub refuses"):
-        await text_of(rpc(model))
+        await text_of(forward(model))
 
 
 @pytest.mark.parametrize(("name", "expected"), [("mine", "mine"), ("a\r\nx-admin: 1", None), ("", None)])
-async def test_the_request_id_is_sent_to_the_server(rpc, stub: StubServer, engine: OpenAIEngine, name: str, expected: str | None) -> None:
+async def test_the_request_id_is_sent_to_the_server(stub: StubServer, engine: OpenAIEngine, name: str, expected: str | None) -> None:
     stub.responses["/v1/completions"] = (200, CHUNK + FINISH)
     model = await engine.load(openai_spec(stub.address))
-    await text_of(rpc(model, name))
+    await text_of(forward(model, name))
     names = [line.partition(": ")[2] for line in stub.heads[-1].splitlines() if line.lower().startswith("x-request-id")]
     assert names == ([] if expected is None else [expected])
     assert "x-admin" not in stub.heads[-1]
 
 
-async def test_the_retry_delay_comes_from_the_server(rpc, stub: StubServer, engine: OpenAIEngine) -> None:
+async def test_the_retry_delay_comes_from_the_server(stub: StubServer, engine: OpenAIEngine) -> None:
     model = await engine.load(spec_of(stub))
     stub.responses["/v1/completions"], stub.headers = (429, "busy"), "Retry-After: 7\r\n"
     with pytest.raises(NoCapacity) as rejection:
-        await text_of(rpc(model))
+        await text_of(forward(model))
     assert rejection.value.retry_after_s == 7.0
 
 
@@ -69,19 +69,17 @@ async def test_a_server_without_a_model_list_is_trusted(stub: StubServer, engine
     assert (await engine.load(spec_of(stub))).max_parallel == 4
 
 
-async def test_a_stream_without_the_done_marker_is_accepted(rpc, stub: StubServer, engine: OpenAIEngine) -> None:
+async def test_a_stream_without_the_done_marker_is_accepted(stub: StubServer, engine: OpenAIEngine) -> None:
     model = await engine.load(spec_of(stub))
     stub.responses["/v1/completions"] = (200, CHUNK + FINISH)
-    assert await text_of(rpc(model)) == " a"
+    assert await text_of(forward(model)) == " a"
 
 
-async def test_a_generation_ends_at_its_finish_reason_even_if_the_connection_stays_open(
-    rpc, stub: StubServer, engine: OpenAIEngine
-) -> None:
+async def test_a_generation_ends_at_its_finish_reason_even_if_the_connection_stays_open(stub: StubServer, engine: OpenAIEngine) -> None:
     stub.responses["/v1/completions"] = (201, CHUNK + 'data: {"choices": [{"text": "", "finish_reason": "stop"}]}\n\n')
     stub.is_silent_after = True
     model = await engine.load(spec_of(stub, timeout_s=3600.0))
-    assert await asyncio.wait_for(text_of(rpc(model)), HANG_TIMEOUT_S) == " a"
+    assert await asyncio.wait_for(text_of(forward(model)), HANG_TIMEOUT_S) == " a"
 
 
 PROXIES = ("http_proxy", "https_proxy", "all_proxy")
@@ -138,24 +136,24 @@ async def test_a_rejected_option_that_does_not_affect_output_is_dropped_on_retry
     stub.knows_counts, stub.responses["/v1/completions"] = False, (200, CHUNK + FINISH)
     for requests in (2, 1):
         stub.requests.clear()
-        assert await text_of(generate(model)) == " a"
+        assert await text_of(forward(model)) == " a"
         assert len(stub.requests) == requests
 
 
-async def test_a_redirect_is_followed_with_the_whole_request(rpc, stub: StubServer, engine: OpenAIEngine) -> None:
+async def test_a_redirect_is_followed_with_the_whole_request(stub: StubServer, engine: OpenAIEngine) -> None:
     for path in ("/v1/models", "/v1/completions"):
         stub.responses[path.replace("v1", "v2")] = (200, LISTING if path == "/v1/models" else CHUNK + FINISH)
         stub.places[path] = path.replace("v1", "v2")
     model = await engine.load(spec_of(stub))
-    assert await text_of(rpc(model)) == " a"
+    assert await text_of(forward(model)) == " a"
     assert stub.requests[-1] == stub.requests[-2].replace("v1", "v2")
 
 
-async def test_a_redirect_loop_is_an_error(rpc, stub: StubServer, engine: OpenAIEngine) -> None:
+async def test_a_redirect_loop_is_an_error(stub: StubServer, engine: OpenAIEngine) -> None:
     model = await engine.load(spec_of(stub))
     stub.places["/v1/completions"] = "/v1/completions"
     with pytest.raises(EngineFailed, match=r"307.*/v1/completions"):
-        await text_of(rpc(model))
+        await text_of(forward(model))
 
 
 async def test_an_html_page_is_not_a_model_list(stub: StubServer, engine: OpenAIEngine) -> None:
@@ -172,7 +170,7 @@ async def test_a_password_in_an_address_is_not_shown(stub: StubServer, engine: O
     assert "secret" not in str(failed.value)
 
 
-async def test_the_next_request_reuses_the_connection(rpc, engine: OpenAIEngine) -> None:
+async def test_the_next_request_reuses_the_connection(engine: OpenAIEngine) -> None:
     requests: list[list[str]] = []  # a list for each connection
     body = f"{CHUNK}{FINISH}data: [DONE]\n\n"
 
@@ -191,16 +189,16 @@ async def test_the_next_request_reuses_the_connection(rpc, engine: OpenAIEngine)
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         model = await engine.load(openai_spec(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"))
         for _ in range(2):
-            assert await text_of(rpc(model)) == " a"
+            assert await text_of(forward(model)) == " a"
         await model.close()
     assert requests[-1][-2:] == ["/v1/completions"] * 2
 
 
-async def test_a_connection_closed_during_reuse_does_not_fail_the_request(rpc, stub: StubServer, engine: OpenAIEngine) -> None:
+async def test_a_connection_closed_during_reuse_does_not_fail_the_request(stub: StubServer, engine: OpenAIEngine) -> None:
     stub.headers, stub.keeps_open = f"Content-Length: {len(LISTING)}\r\n", True
     model = await engine.load(spec_of(stub))
     stub.headers, stub.keeps_open, stub.responses["/v1/completions"] = "", False, (200, CHUNK + FINISH)
-    assert await text_of(rpc(model)) == " a"
+    assert await text_of(forward(model)) == " a"
 
 
 async def test_a_model_that_the_server_does_not_list_may_be_served(stub: StubServer, engine: OpenAIEngine) -> None:
@@ -217,10 +215,10 @@ async def test_a_server_that_accepts_connections_but_never_responds_times_out_so
             await call(spec_of(stub, check_timeout_s=0.2))
 
 
-async def test_a_server_that_stops_responding_to_all_requests_loses_the_model(rpc, stub: StubServer, engine: OpenAIEngine) -> None:
+async def test_a_server_that_stops_responding_to_all_requests_loses_the_model(stub: StubServer, engine: OpenAIEngine) -> None:
     model = await engine.load(spec_of(stub, check_timeout_s=0.1))
     stub.silent_paths |= {"/v1/models", "/v1/completions"}
-    generation = asyncio.create_task(text_of(rpc(model)))
+    generation = asyncio.create_task(text_of(forward(model)))
     async with asyncio.timeout(HANG_TIMEOUT_S):
         assert "not responded" in await model.wait_lost()
         await model.close()
@@ -238,30 +236,30 @@ async def short_timeout_model(stub: StubServer) -> AsyncIterator[OpenAIModel]:
     await model.close()
 
 
-async def test_a_stall_is_reported_and_a_retry_gets_the_in_flight_response(rpc, stub: StubServer) -> None:
+async def test_a_stall_is_reported_and_a_retry_gets_the_in_flight_response(stub: StubServer) -> None:
     stub.responses["/v1/completions"], stub.held = (200, CHUNK + FINISH), asyncio.Event()
     async with short_timeout_model(stub) as model:
-        async with aclosing(rpc(model, "mine")) as events:
+        async with aclosing(forward(model, "mine")) as events:
             assert "not respond" in cast("Stalled", await anext(events)).why
         stub.held.set()
-        assert await text_of(rpc(model, "mine")) == " a"
+        assert await text_of(forward(model, "mine")) == " a"
     assert len(stub.requests) == 1
 
 
-async def test_a_stalled_requests_response_is_not_given_to_another_request(rpc, stub: StubServer) -> None:
+async def test_a_stalled_requests_response_is_not_given_to_another_request(stub: StubServer) -> None:
     stub.responses["/v1/completions"], stub.held = (200, CHUNK + FINISH), asyncio.Event()
     async with short_timeout_model(stub) as model:
         for name in ("mine", "yours"):
-            async with aclosing(rpc(model, name)) as events:
+            async with aclosing(forward(model, name)) as events:
                 assert isinstance(await anext(events), Stalled)
         stub.held.set()
     assert len(stub.requests) == 2
 
 
-async def test_a_slow_server_that_still_responds_to_others_keeps_the_model(rpc, stub: StubServer, engine: OpenAIEngine) -> None:
+async def test_a_slow_server_that_still_responds_to_others_keeps_the_model(stub: StubServer, engine: OpenAIEngine) -> None:
     model = await engine.load(spec_of(stub, check_timeout_s=10.0))  # long enough for 1 of 2 probes to succeed on a busy machine
     stub.silent_paths.add("/v1/completions")
-    generation, lost = asyncio.create_task(text_of(rpc(model))), asyncio.create_task(model.wait_lost())
+    generation, lost = asyncio.create_task(text_of(forward(model))), asyncio.create_task(model.wait_lost())
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while stub.requests.count("/v1/models") < 3 and not lost.done():
             await asyncio.wait({lost}, timeout=0.1)
@@ -287,43 +285,43 @@ async def test_a_check_loads_nothing(stub: StubServer, engine: OpenAIEngine) -> 
         await engine.check(spec_of(stub))
 
 
-async def test_a_cancel_closes_the_connection(rpc, stub: StubServer, engine: OpenAIEngine) -> None:
+async def test_a_cancel_closes_the_connection(stub: StubServer, engine: OpenAIEngine) -> None:
     model = await engine.load(spec_of(stub))
     stub.responses["/v1/completions"], stub.is_silent_after = (200, CHUNK), True
-    async with aclosing(rpc(model)) as events:
+    async with aclosing(forward(model)) as events:
         await anext(events)
     async with asyncio.timeout(HANG_TIMEOUT_S):
         await stub.left.wait()
 
 
-async def test_an_unresponsive_server_times_out(rpc, stub: StubServer, engine: OpenAIEngine) -> None:
+async def test_an_unresponsive_server_times_out(stub: StubServer, engine: OpenAIEngine) -> None:
     model = await engine.load(spec_of(stub, timeout_s=0.2))
     stub.responses["/v1/completions"], stub.is_silent_after = (200, CHUNK), True
     with pytest.raises(EngineFailed, match=r"for 0\.2 s"):
-        await text_of(rpc(model))
+        await text_of(forward(model))
 
 
 @pytest.mark.parametrize("status", [401, 404, 500])
-async def test_a_failed_response_does_not_lose_the_model(rpc, stub: StubServer, engine: OpenAIEngine, status: int) -> None:
+async def test_a_failed_response_does_not_lose_the_model(stub: StubServer, engine: OpenAIEngine, status: int) -> None:
     model = await engine.load(spec_of(stub))
     stub.responses["/v1/completions"] = (status, "the stub refuses")
     with pytest.raises(EngineFailed) as failed:
-        await text_of(rpc(model))
+        await text_of(forward(model))
     assert not failed.value.is_model_lost
 
 
-async def test_a_connection_failure_does_not_lose_the_model_while_other_requests_get_responses(rpc, engine: OpenAIEngine) -> None:
+async def test_a_connection_failure_does_not_lose_the_model_while_other_requests_get_responses(engine: OpenAIEngine) -> None:
     async with stub_server() as stub:
         model = await engine.load(spec_of(stub))
         stub.responses["/v1/completions"], stub.is_silent_after = (200, CHUNK), True
-        async with aclosing(rpc(model)) as other:
+        async with aclosing(forward(model)) as other:
             await anext(other)
             stub.stop_listening()
             with pytest.raises(EngineFailed, match="cannot be reached") as failed:
-                await text_of(rpc(model))
+                await text_of(forward(model))
             assert not failed.value.is_model_lost
         with pytest.raises(EngineFailed, match="cannot be reached") as failed:
-            await text_of(rpc(model))
+            await text_of(forward(model))
         assert failed.value.is_model_lost
 
 
@@ -345,11 +343,11 @@ def test_a_load_is_expected_to_take_no_time(engine: OpenAIEngine) -> None:
     assert engine.expected_load_s(openai_spec("http://127.0.0.1:9")) == 0.0
 
 
-async def test_a_server_that_went_away_loses_the_model(rpc, engine: OpenAIEngine) -> None:
+async def test_a_server_that_went_away_loses_the_model(engine: OpenAIEngine) -> None:
     async with stub_server() as stub:
         model = await engine.load(spec_of(stub))
     with pytest.raises(EngineFailed, match="cannot be reached"):
-        await text_of(rpc(model))
+        await text_of(forward(model))
     assert "cannot be reached" in await model.wait_lost()
 
 

@@ -5,10 +5,10 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from one_call import generate_on, text_request
+from one_call import generate_on
 
 from roost.cluster.chat import Chat, ChatMessage
-from roost.cluster.errors import InvalidField, NoCapacity
+from roost.cluster.errors import NoCapacity
 from roost.cluster.model_spec import ModelSpec
 from roost.relay.messages import HttpRequest
 from roost.service.errors import retry_after_s
@@ -19,8 +19,7 @@ from roost.worker.engines.upstream.request_body import UpstreamBody
 PIECES = ["one", " two", " three", " four"]
 QUESTION = (ChatMessage("user", "Count."),)
 SENT = Resume(2, text="one two")
-SAMPLING = Sampling(8, temperature=1.0, seed=5)
-TOOL_CALL = {"tool_calls": [{"index": 0, "id": "a", "function": {"name": "pay", "arguments": "{}"}}]}
+SAMPLING = Sampling(8, seed=5)
 
 
 class StandIn(BaseHTTPRequestHandler):
@@ -108,7 +107,7 @@ async def test_a_resumed_stream_has_the_text_and_usage_of_an_undisturbed_one(ser
 async def test_a_seed_or_a_penalty_that_a_continuation_would_lose_has_the_request_rerun(server, fields, is_rerun):
     server.owner = "vllm"
     spec = ModelSpec("m", "openai", f"http://127.0.0.1:{server.server_port}/v1#m")
-    sampling = text_request("m", "Count.", max_tokens=8, **fields).sampling_for(spec)
+    sampling = Sampling(8, **fields)
     assert (await generate(server, Chat(QUESTION), SENT, sampling))[0] == " three four"
 
     body = json.dumps({"messages": [{"role": "user", "content": "Count."}], "stream": True, **fields}).encode()
@@ -128,18 +127,6 @@ async def test_a_seed_or_a_penalty_that_a_continuation_would_lose_has_the_reques
 async def test_a_rerun_may_split_the_text_differently(server):
     server.pieces = ["on", "e t", "wo three", " four"]
     assert (await generate(server, Chat(QUESTION), SENT))[0] == " three four"
-
-
-@pytest.mark.parametrize(
-    ("pieces", "resume"),
-    [(["one", " too", " three"], SENT), (["one"], SENT), (["one", " two", TOOL_CALL], Resume(3, text="one two"))],
-    ids=["other text", "shorter", "a tool call was under way"],
-)
-async def test_a_rerun_that_differs_from_what_was_sent_fails(server, pieces, resume):
-    server.pieces = pieces
-    with pytest.raises(InvalidField) as raised:
-        await generate(server, Chat(QUESTION), resume)
-    assert raised.value.field == "generated.text"
 
 
 @pytest.mark.parametrize("header", ["-5", "0", "nan", "-inf", "soon", "Thu, 01 Jan 1970 00:00:00 GMT"])

@@ -3,8 +3,9 @@
 import json
 
 import pytest
-from both_rpcs import text_of
 from one_call import generate_on
+from server_calls import forward as complete
+from server_calls import text_of
 from stub_model_server import CHUNK, FINISH, WHOLE, spec_of
 
 from roost.cluster.chat import Chat, ChatMessage
@@ -69,13 +70,13 @@ async def test_another_server_gets_no_salt(stub, engine):
     assert "cache_salt" not in await sent(stub, forward(stub, await load(stub, engine, "openai"), PATHS[0], "a"))
 
 
-async def test_an_error_that_quotes_the_usage_option_leaves_later_streams_counted(stub, engine, rpc):
+async def test_an_error_that_quotes_the_usage_option_leaves_later_streams_counted(stub, engine):
     model = await load(stub, engine, "vllm")
     stub.responses["/v1/completions"] = 400, json.dumps({"error": {"message": "temperature: not a number: 'stream_options'"}})
     with pytest.raises(InvalidField):
-        await text_of(rpc(model))
+        await text_of(complete(model))
     stub.responses["/v1/completions"] = 200, CHUNK + FINISH
-    assert (await sent(stub, rpc(model)))["stream_options"] == {"include_usage": True}
+    assert (await sent(stub, complete(model)))["stream_options"] == {"include_usage": True}
 
 
 @pytest.mark.parametrize("fields", [{"stream": "true"}, {"stream": 1}, {"Stream": True}])

@@ -1,19 +1,14 @@
-"""Ask a loaded model for a completion through `Generate` or through `Forward`, so that one test covers both."""
+"""Ask a loaded model's server for a completion."""
 
 import json
 
 from engine_subjects import openai_spec
-from one_call import generate_on
 
 from roost.cluster.errors import EngineFailed, InvalidField
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
-from roost.worker.engines.interface import Finished, GeneratedToken, Sampling
+from roost.worker.engines.interface import Finished, GeneratedToken
 from roost.worker.engines.upstream.request_body import UpstreamBody
-
-
-def generate(model, request_id=""):
-    return generate_on(model, "x", Sampling(max_tokens=5, request_id=request_id))
 
 
 def forward(model, request_id="", *, is_stream=True):
@@ -23,7 +18,7 @@ def forward(model, request_id="", *, is_stream=True):
 
 
 async def text_of(stream):
-    """Return the text that the caller gets. A relayed error response raises the error that `Generate` has for its status."""
+    """Return the text that the caller gets. A relayed error response raises an error for its status."""
     events = [event async for event in stream]
     assert isinstance(events[-1], Finished)
     if not (chunks := [event for event in events if isinstance(event, HttpChunk)]):
