@@ -82,7 +82,7 @@ async def test_generate_reads_the_prompt_from_stdin_and_explains_on_stderr(clust
     worker = await cluster.add_worker("worker-1")
     done = await roost("generate", "llama-7b", "-", "--verbose", *at(cluster), stdin="Sag hallo, Jürgen".encode())
     assert (done.code, done.out) == (0, "Hello, world\n")
-    assert worker.requests[0].prompt == "Sag hallo, Jürgen"
+    assert worker.calls[0].prompt == "Sag hallo, Jürgen"
     chosen, timings = done.err.splitlines()
     assert chosen == "→ worker-1  SERVE: worker-1 has llama-7b ready"
     assert "2.0 tokens/s" in timings

@@ -81,7 +81,7 @@ def test_a_stream_with_a_grammar_migrates_from_a_drained_worker(running):
     [text], usage = streamed(running, "/v1/chat/completions", body, drain)
     roost.cluster.drain(drained[0], resume=True)
     assert (text.replace(" ", "").isalpha(), usage["completion_tokens"]) == (True, TOKENS)
-    assert roost.record("disturbed").worker_id != drained[0]
+    assert roost.record("disturbed").worker != drained[0]
 
 
 def test_a_stream_of_several_prompts_survives_a_killed_worker(running):

@@ -10,7 +10,7 @@ from roost.cluster.conversations import NO_CONVERSATIONS, describe
 from roost.cluster.prefix import hash_prompt
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import Liveness
-from roost.flow.last_workers import LastWorkers
+from roost.flow.known_workers import LastWorkers
 from roost.placement.inputs import Forgotten, LivenessUpdate
 from roost.placement.recording.events import RecordingHeader
 from roost.placement.recording.reader import RecordingReader

@@ -8,8 +8,7 @@ from roost.cluster.worker_state import CacheResult
 from roost.v1 import worker_pb2
 from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
-from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, PhaseTimes, StartedEvent
-from roost.worker.requests.resume_point import UNKNOWN_REASON, Generated
+from roost.worker.requests.generation import UNKNOWN_REASON, AcceptedEvent, CompletedEvent, Generated, PhaseTimes, StartedEvent
 from roost.worker.rpc.codec import (
     forward_request_from_wire,
     generated_from_wire,

@@ -24,8 +24,7 @@ from roost.cluster.errors import (
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult, ModelFailure
 from roost.worker.engines.interface import FinishReason
-from roost.worker.requests.generation import StartedEvent
-from roost.worker.requests.resume_point import Generated
+from roost.worker.requests.generation import Generated, StartedEvent
 
 
 async def test_a_request_is_accepted_then_gets_numbered_tokens_then_its_completion() -> None:

@@ -9,7 +9,7 @@ from server_worker import worker_with
 
 from roost.cluster.chat import Chat, ChatMessage
 from roost.relay.messages import HttpRequest
-from roost.worker.requests.tool_calls import ToolCallFinder
+from roost.worker.requests.progress import ToolCallFinder
 
 CHAT, MESSAGES, RESPONSES = "/v1/chat/completions", "/v1/messages", "/v1/responses"
 TOOLS = [{"type": "function", "function": {"name": "read"}}]

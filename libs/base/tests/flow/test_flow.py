@@ -21,7 +21,6 @@ from roost.cluster.errors import (
     UnknownModel,
     WorkerDraining,
 )
-from roost.cluster.mobility import Mobility
 from roost.cluster.tracking.run_times import RunEstimate
 from roost.flow.attempt import Transcript
 from roost.flow.config import DEAD_SILENCE_S, MAX_FETCH_S, MAX_RESUMES, RESUME_WAIT_S, SILENCE_S, WAITING_SILENCE_S, Backoff, FlowConfig
@@ -46,6 +45,7 @@ from roost.flow.stream_events import (
 from roost.flow.transitions import TABLE, FlowState, InvalidTransition, Trigger, diagram, markdown_table
 from roost.flow.worker_failures import FailureKind, failure_kind_of
 from roost.relay.messages import HttpChunk
+from roost.relay.stream_rules import Mobility
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ from roost.v1.coordinator_pb2_grpc import CoordinatorServicer, add_CoordinatorSe
 from roost.v1.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server
 from roost.v1.worker_pb2_grpc import WorkerServicer, add_WorkerServicer_to_server
 from roost.worker.engines.in_process.request import EngineCall, read_call
-from roost.worker.engines.in_process.response import ResponseWriter
+from roost.worker.engines.in_process.response import ChoiceWriter
 from roost.worker.engines.interface import Finished, FinishReason, GeneratedToken
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.rpc.codec import FINISH_REASONS, forward_request_from_wire, generation_event_to_wire
@@ -135,7 +135,7 @@ class StandInWorker(UnimplementedRpcs, WorkerServicer):
         if request.generated.tokens:
             started = worker_pb2.GenerationStarted(fingerprint=script.fingerprint, exactness=worker_pb2.EXACTNESS_EXACT)
             yield worker_pb2.ForwardResponse(started=started)
-        writer = ResponseWriter(body, request.request_id, resumed_from, includes_usage=includes_usage)
+        writer = ChoiceWriter(body, request.request_id, resumed_from, includes_usage=includes_usage)
         last = () if script.ends_without_completion else (worker_pb2.ForwardResponse(completion=completion(len(script.tokens), request)),)
         index = resumed_from
         for step in (*script.events, *(GeneratedToken(-1, text) for text in script.tokens[resumed_from:]), *last):

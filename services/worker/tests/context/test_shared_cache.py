@@ -30,8 +30,7 @@ from roost.worker.engines.slots.leases import Slot
 from roost.worker.kvcache import admission
 from roost.worker.kvcache.table import SlotTable
 from roost.worker.recipes import options
-from roost.worker.requests.generation import CompletedEvent
-from roost.worker.requests.resume_point import Generated
+from roost.worker.requests.generation import CompletedEvent, Generated
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 PROGRAM = shutil.which("llama-server", path=SEARCH_PATH)

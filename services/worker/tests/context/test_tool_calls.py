@@ -28,8 +28,8 @@ from roost.worker.engines.gguf.settings import checkpoint_spacing_of
 from roost.worker.engines.slots import claims, pool
 from roost.worker.engines.upstream.client import UpstreamClient
 from roost.worker.recipes import options
+from roost.worker.requests.generation import Generated
 from roost.worker.requests.progress import RequestProgress
-from roost.worker.requests.resume_point import Generated
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 THOUGHT, TEXT, FILE = unique_words(40), unique_words(40, 40), unique_words(1500, 80)

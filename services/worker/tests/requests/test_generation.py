@@ -11,7 +11,7 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.worker.engines.in_process.request import read_call
 from roost.worker.engines.interface import Resume, ResumePolicy
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.requests.resume_point import Generated
+from roost.worker.requests.generation import Generated
 
 SPEC = ModelSpec(name="m", engine="simulated", source="published", size_bytes=1, default_max_tokens=7, max_tokens=64)
 

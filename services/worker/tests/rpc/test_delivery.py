@@ -16,7 +16,7 @@ from roost.v1 import messages_pb2, worker_pb2
 from roost.worker.control.restarts.drain import finish_requests
 from roost.worker.engines.interface import ResumePolicy
 from roost.worker.execution.kv_transfer import KvTransfer
-from roost.worker.requests.resume_point import Generated
+from roost.worker.requests.generation import Generated
 from roost.worker.rpc.delivery import EXPORT_TIMEOUT_S, PROGRESS_INTERVAL_S, Deliveries
 
 G = b"g" * 16

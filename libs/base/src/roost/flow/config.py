@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.mobility import Mobility
 from roost.cluster.values import value
 from roost.flow.stream_events import ResumePolicy
 from roost.placement.rng import Rng
+from roost.relay.stream_rules import Mobility
 
 MAX_ATTEMPTS: Final = 4
 DEFAULT_TIMEOUT_S: Final = 3600.0  # for a generation or load whose caller sets none; includes queueing, a cold start and the response

@@ -1,10 +1,12 @@
-"""Client-side history: recently used workers, to call directly if no scheduler responds. No IO."""
+"""The workers that a router remembers: those that have served each model, and each conversation's last turn. No IO."""
 
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from roost.cluster.conversations import ConversationIndex, HeldConversation, is_next_turn
+from roost.cluster.prefix import PromptHashes
 from roost.cluster.worker_state import CacheResult
 from roost.flow.events import WorkerChoice
 
@@ -12,6 +14,7 @@ MAX_MODELS: Final = 256  # least recently used models are dropped first
 MAX_WORKERS: Final = 16  # per model
 STALE_AFTER: Final = 100  # requests served by other workers; 1 of 16 equal workers is skipped this often with probability 1/600
 _COLD_START = CacheResult.COLD_START  # cached: enum member lookup is slow
+MAX_CONVERSATIONS: Final = 8192  # about 3 kB each at 100,000 tokens; the least recently used go first
 
 
 class KnownWorker(NamedTuple):
@@ -94,3 +97,43 @@ class KnownWorkers[DecisionT: WorkerChoice]:
         worker_id = next(iter(workers))
         decision, _ = workers[worker_id] = workers.pop(worker_id)
         return decision
+
+
+class LastWorkers[DecisionT: WorkerChoice]:
+    """Remembers the routing decision of each conversation's last turn."""
+
+    def __init__(self) -> None:
+        self._index = ConversationIndex()
+        self._turns: OrderedDict[int, tuple[HeldConversation, DecisionT]] = OrderedDict()
+        self._failed: dict[str, None] = {}  # workers, until they serve a conversation again
+
+    def record(self, turn: HeldConversation, decision: DecisionT) -> None:
+        """Remember where a turn was served."""
+        self._failed.pop(decision.worker_id, None)
+        self._remove(turn.id)
+        self._turns[turn.id] = turn, decision
+        self._index.add(turn)
+        if len(self._turns) > MAX_CONVERSATIONS:
+            self._remove(next(iter(self._turns)))
+
+    def take(self, turn: HeldConversation, prompt: PromptHashes) -> DecisionT | None:
+        """Return the decision of the turn before this one, and forget it, so that of several forks only one follows it."""
+        match = next(self._index.matches(turn.model, turn.tenant, prompt), None)
+        if match is None or not is_next_turn(match):
+            return None
+        _, decision = self._turns[match.held.id]
+        self._remove(match.held.id)
+        return decision
+
+    def if_usable(self, last: DecisionT | None, excluded: Iterable[str]) -> DecisionT | None:
+        """Return a result of `take`, unless its worker has failed this request, which has `excluded` it, or lately another."""
+        for worker_id in excluded:
+            self._failed[worker_id] = None
+            if len(self._failed) > MAX_CONVERSATIONS:
+                del self._failed[next(iter(self._failed))]
+        return None if last is None or last.worker_id in self._failed else last
+
+    def _remove(self, key: int) -> None:
+        removed = self._turns.pop(key, None)
+        if removed is not None:
+            self._index.remove(removed[0])

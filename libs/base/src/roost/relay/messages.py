@@ -1,7 +1,10 @@
-"""Types for an HTTP request forwarded to a model server and its response chunks, and lists of headers that are never forwarded."""
+"""An HTTP request forwarded to a model server: its type and those of its response's chunks, its private headers, and its priority."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
+
+from roost.cluster.names import PRIORITIES
 
 Headers = tuple[tuple[str, str], ...]
 """Names are in lower case."""
@@ -64,3 +67,13 @@ def header_of(headers: Headers, name: str) -> str:
         if key == name:
             return value
     return ""
+
+
+def scheduled_priority(priority: int) -> int:
+    """Return the priority with which Roost queues a request. 0-9 is its own scale, and only the model server reads any other number."""
+    return priority if 0 <= priority < PRIORITIES else 0
+
+
+def lowest_first_fields(priority: int) -> Mapping[str, object]:
+    """Return the request fields that keep Roost's order on a server that serves the lowest priority first, as vLLM does."""
+    return {"priority": -priority} if scheduled_priority(priority) else {}

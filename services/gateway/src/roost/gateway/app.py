@@ -22,10 +22,9 @@ from roost.gateway.admin.own_routes import OwnRoutes
 from roost.gateway.admin.routes import AdminRoutes
 from roost.gateway.admin.running import RunningRequests
 from roost.gateway.api.application import HttpApplication
-from roost.gateway.api.gate import HttpGate
+from roost.gateway.api.gate import HttpAuthenticator, HttpGate
 from roost.gateway.backend import Backend
 from roost.gateway.console_source import GatewayConsoleSource
-from roost.gateway.http.authentication import HttpAuthenticator
 from roost.gateway.http.origins import AllowedOrigins, with_cors
 from roost.gateway.http.server import http_server
 from roost.gateway.metrics import GatewayMetrics

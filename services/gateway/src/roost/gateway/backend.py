@@ -17,8 +17,7 @@ from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, Strea
 from roost.gateway.forwarding.joining import as_stream, joined
 from roost.gateway.forwarding.service_tier import with_flex_tier
 from roost.gateway.forwarding.summary import RequestSummary, summarize_form, summarize_json
-from roost.gateway.http.call import BODY_COPIES, EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
-from roost.gateway.http.deadlines import time_left_s
+from roost.gateway.http.call import BODY_COPIES, EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart, time_left_s
 from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_response
 from roost.gateway.http.keepalive import (
     CATCHING_UP,
@@ -37,8 +36,7 @@ from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import GatewayEvent, GatewayRequest
 from roost.gateway.router.messages import Forward, RouteOptions, Scheduled
 from roost.relay.json_fields import split_object, value_of
-from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest
-from roost.relay.priority import scheduled_priority
+from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest, scheduled_priority
 from roost.relay.routes import (
     EMBEDDINGS,
     MISSING_ROUTE_STATUSES,

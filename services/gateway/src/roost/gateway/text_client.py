@@ -148,7 +148,7 @@ def _body_of(model: str, prompt: Prompt, options: Mapping[str, Any]) -> bytes:
         fields["prompt"] = prompt
     fields |= {name: options[name] for name in _UNSET_IF_ZERO if options.get(name)}
     if options.get("seed") is not None:
-        fields["seed"] = options["seed"]
+        fields["seed"] = options["seed"] % (2**32 - 1)  # a server takes the largest seed for "choose one"
     # Servers differ in what they accept, and llama.cpp accepts anything.
     for name, most in (("temperature", 2), ("top_p", 1), ("top_k", 1000), ("seed", 2**32 - 1)):
         if not 0 <= (options.get(name) or 0) <= most:

@@ -8,7 +8,7 @@ from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.errors import InvalidField
 from roost.relay.messages import HttpRequest
 from roost.relay.routes import CHAT
-from roost.worker.engines.upstream.engine_fields import check_seed
+from roost.worker.engines.forward.server_quirks import check_seed
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
 PROVIDER = 'source = "http://127.0.0.1:9/v1"\n'

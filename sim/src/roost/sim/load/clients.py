@@ -17,8 +17,7 @@ from roost.flow.effects import CallScheduler, CallWorker, Effect, Fail, Pause
 from roost.flow.errors import Failure, is_deadline_miss
 from roost.flow.events import Decided, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
-from roost.flow.known_workers import KnownWorkers
-from roost.flow.last_workers import LastWorkers
+from roost.flow.known_workers import KnownWorkers, LastWorkers
 from roost.flow.schedulers import SchedulerPool
 from roost.flow.stream_events import Completed, FinishReason, Timings, Usage
 from roost.flow.worker_failures import FailureKind, failure_kind_of

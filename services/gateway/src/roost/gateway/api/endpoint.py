@@ -4,16 +4,26 @@ If the client disconnects, its request is cancelled. If the client reads slowly,
 """
 
 import asyncio
+import zlib
 from contextlib import ExitStack, aclosing
 from typing import Final
 
 from starlette.types import Receive, Scope, Send
 
-from roost.cluster.errors import RoostError
-from roost.gateway.http.call import BODY_COPIES, JSON, FullResponse, Handler, HttpCall, RawHeaders, Reply, StreamStart
-from roost.gateway.http.decompression import BodyTooLarge, decompressed
+from roost.cluster.errors import InvalidField, RoostError
+from roost.gateway.http.call import (
+    BODY_COPIES,
+    JSON,
+    FullResponse,
+    Handler,
+    HttpCall,
+    RawHeaders,
+    Reply,
+    StreamStart,
+    header,
+    request_id_of,
+)
 from roost.gateway.http.errors import ApiError, ErrorStyle, api_error_of
-from roost.gateway.http.request_ids import header, request_id_of
 from roost.gateway.http.server import DISCONNECT_CALLBACKS
 from roost.gateway.records.recorder import CallRuns, runs_of_call
 from roost.gateway.requests.generations import Generations
@@ -27,6 +37,9 @@ from roost.service.telemetry.logs import get_logger
 ACCOUNTING_BYTES: Final = 65_536  # a body's memory is counted in steps of this size
 _NO_BUFFERING: Final = [(b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
 _OLLAMA_INFERENCE: Final = ("/api/chat", "/api/embed", "/api/embeddings", "/api/generate")
+_PLAIN: Final = ("", "identity")
+_COMPRESSED: Final = ("gzip", "x-gzip", "deflate")
+_ANY_HEADER: Final = 32 + zlib.MAX_WBITS  # detect the format: some clients label gzip as deflate
 
 
 class _Disconnected(Exception):
@@ -150,3 +163,29 @@ class _ReplyWriter:
 
 def _is_inference(method: str, path: str) -> bool:
     return method == "POST" and (path in _OLLAMA_INFERENCE or find_route(method, path) is not None)
+
+
+class BodyTooLarge(ApiError):
+    """The body exceeds `--max-body-bytes`."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__(413, "invalid_request_error", "request_too_large", f"the body exceeds {limit} bytes (--max-body-bytes)", "body")
+
+
+def decompressed(body: bytes, encoding: str, limit: int) -> bytes:
+    """Return the body decoded by its Content-Encoding. Raises InvalidField, and BodyTooLarge beyond `limit` bytes."""
+    encoding = encoding.strip().lower()
+    if encoding in _PLAIN:
+        return body
+    if encoding not in _COMPRESSED:
+        raise InvalidField("content-encoding", f"must be gzip or deflate, or left out (got {encoding[:40]!r})")
+    decompressor = zlib.decompressobj(_ANY_HEADER)
+    try:
+        text = decompressor.decompress(body, limit + 1)
+    except zlib.error as error:
+        raise InvalidField("body", f"is not valid {encoding}: {error}") from None
+    if len(text) > limit:
+        raise BodyTooLarge(limit)
+    if not decompressor.eof:
+        raise InvalidField("body", f"is truncated: its {encoding} stream has no end")
+    return text

@@ -1,4 +1,4 @@
-"""Check access for incoming HTTP requests, and abort running requests if their bearer token is revoked or the gateway stops."""
+"""Identify each HTTP caller and check its role, and abort running requests if their token is revoked or the gateway stops."""
 
 import asyncio
 from collections.abc import Awaitable
@@ -9,19 +9,70 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from roost.cluster.errors import NotAllowed, NotIdentified, RoostError
 from roost.gateway.api.application import HEALTH_PATHS
-from roost.gateway.http.authentication import HttpAuthenticator, authorization_of
+from roost.gateway.http.call import header, request_id_of
 from roost.gateway.http.errors import api_error_of, style_of
 from roost.gateway.http.origins import AllowedOrigins
-from roost.gateway.http.request_ids import header, request_id_of
+from roost.gateway.http.server import CERTIFICATE_NAMES
 from roost.gateway.requests.open_requests import OpenRequest, OpenRequests
-from roost.service.auth.callers import caller, parse_bearer_token
+from roost.service.auth.callers import Caller, caller, certified_caller, parse_bearer_token
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.roles import roles_for
+from roost.service.auth.tokens import PREFIX
 from roost.service.process.addresses import join
 from roost.service.telemetry.logs import get_logger
 
+EQUIVALENT_RPC: Final = "/roost.api.v1.Inference/Chat"  # the roles that may call it may use the whole HTTP API
 OPEN_PATHS: Final = frozenset(HEALTH_PATHS)  # probes have no credentials
 STREAM_TYPES: Final = ("text/event-stream", "application/x-ndjson")
 TOKEN_POLL_S: Final = 1.0
 MAX_LOGGED_CHARACTERS: Final = 200  # of a value that the client chose
+
+
+class HttpAuthenticator:
+    """Apply the gateway's API keys, `--tokens` and `--tls-authority` to HTTP requests. Any one credential is enough."""
+
+    def __init__(self, access: AccessConfig) -> None:
+        """Load the bearer tokens file, if one is configured. Raises CannotStart if it cannot be read."""
+        self._access = access
+        self._tokens = access.known_tokens()
+        self.needs_credential = access.authenticates
+
+    def identify(self, scope: Scope) -> tuple[Caller | None, str]:
+        """Authenticate an HTTP request, and return (caller, Authorization header). Raises NotIdentified or NotAllowed.
+
+        The caller is None if none is needed or given. The header is "" unless a bearer token identified the caller.
+        """
+        if self._tokens is not None and (authorization := authorization_of(scope)):
+            if (found := self._tokens.caller(authorization)) is not None:
+                return _authorized(found), authorization
+            # OpenAI's SDKs always send an API key, so a certificate holder may send a placeholder. A revoked token is no placeholder.
+            if PREFIX in authorization and self._access.is_checked(authorization) and parse_bearer_token(authorization).startswith(PREFIX):
+                raise NotIdentified
+        if not self.needs_credential:
+            return None, ""
+        names: tuple[bytes, ...] | None = scope.get(CERTIFICATE_NAMES)
+        if names is None:
+            raise NotIdentified
+        return _authorized(certified_caller(names, self._access.trust_domain)), ""
+
+    def check_token(self, authorization: str) -> None:
+        """Raise NotIdentified if the token has been revoked, NotAllowed if its role may no longer run requests."""
+        found = None if self._tokens is None else self._tokens.caller(authorization)
+        if found is None:
+            raise NotIdentified
+        _authorized(found)
+
+
+def authorization_of(scope: Scope) -> str:
+    """Return the request's token as an Authorization value. Anthropic's clients send it in X-Api-Key."""
+    authorization, key = header(scope, b"authorization"), header(scope, b"x-api-key")
+    return f"Bearer {key}" if key and not parse_bearer_token(authorization).startswith(PREFIX) else authorization
+
+
+def _authorized(caller: Caller) -> Caller:
+    if caller.role not in roles_for(EQUIVALENT_RPC):
+        raise NotAllowed(str(caller), "run requests")
+    return caller
 
 
 class HttpGate:

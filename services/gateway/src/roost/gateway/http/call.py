@@ -1,11 +1,20 @@
-"""One HTTP request as a handler sees it, and the parts of the reply that the handler yields."""
+"""One HTTP request as a handler sees it, with its id and deadline, and the parts of the reply that the handler yields."""
 
 import json
+import math
+import secrets
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from starlette.types import Scope
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import check_request_id
+from roost.cluster.quantities import parse_duration
+from roost.flow.config import MAX_ADMISSION_S
+from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.router.messages import Event
 from roost.service.process.slices import collect_in_slices
 
@@ -14,6 +23,9 @@ RawHeaders = list[tuple[bytes, bytes]]
 JSON: Final = (b"content-type", b"application/json")
 EVENT_STREAM: Final = (b"content-type", b"text/event-stream; charset=utf-8")
 BODY_COPIES: Final = 3  # while a request runs: the body, the message to the worker, and that message's bytes
+TIMEOUT_HEADER: Final = b"x-roost-timeout"
+MAX_HEADER_TIMEOUT_S: Final = 86_400.0
+_IMPLICIT_UNITS_S: Final[Mapping[bytes, float]] = {b"x-stainless-read-timeout": 1.0, b"x-envoy-expected-rq-timeout-ms": 0.001}
 
 
 @dataclass(slots=True)
@@ -79,3 +91,53 @@ async def list_response(fields: Mapping[str, object], key: str, entries: Iterabl
     start = json.dumps({**fields, key: []}).removesuffix("]}")
     encoded = await collect_in_slices(map(json.dumps, entries))
     return FullResponse(200, [JSON], [f"{start}{', '.join(encoded)}]}}{end}".encode()])
+
+
+def time_left_s(call: HttpCall, *, is_stream: bool) -> float | None:
+    """Return the seconds until the request's deadline, or None if it has none. Raises InvalidField for a bad `x-roost-timeout`.
+
+    The earliest of its headers applies. Those that Envoy and the OpenAI and Anthropic SDKs add apply only without streaming, because they
+    may limit the wait for one chunk rather than for the whole stream.
+    """
+    timeout_s = math.inf
+    for name, value in call.headers:
+        if name == TIMEOUT_HEADER:
+            seconds = parse_duration(value.decode("latin-1"), name.decode())
+            if not 0 < seconds <= MAX_HEADER_TIMEOUT_S:
+                got = value[:20].decode("latin-1")
+                raise InvalidField(
+                    name.decode(), f"must be seconds, above 0 and at most {MAX_HEADER_TIMEOUT_S:g}, such as 2.5 (got {got!r})"
+                )
+            timeout_s = min(timeout_s, seconds)
+        elif not is_stream and name in _IMPLICIT_UNITS_S:
+            seconds = _number(value) * _IMPLICIT_UNITS_S[name]
+            if 0 < seconds < MAX_ADMISSION_S:  # the caller did not write this header, so an odd value or an SDK's default is ignored
+                timeout_s = min(timeout_s, seconds)
+    return None if timeout_s == math.inf else max(MIN_TIMEOUT_S, timeout_s - (time.monotonic() - call.received_at))
+
+
+def _number(value: bytes) -> float:
+    try:
+        return float(value)
+    except ValueError:
+        return math.nan
+
+
+def header(scope: Scope, name: bytes) -> str:
+    """Return the value of the first header called `name` (given in lower case), or "" if there is none."""
+    for key, value in scope["headers"]:
+        if key == name:
+            return str(value.decode("latin-1"))
+    return ""
+
+
+def request_id_of(scope: Scope) -> str:
+    """Return the client's X-Request-Id if it is valid, or else a random id."""
+    if (given := header(scope, b"x-request-id")) and given.isprintable():
+        try:
+            check_request_id(given)
+        except InvalidField:
+            pass
+        else:
+            return given
+    return secrets.token_hex(16)

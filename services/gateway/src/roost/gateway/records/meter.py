@@ -1,19 +1,29 @@
-"""Work out what a request has used, and where its time went, from the events of its response. No IO."""
+"""Work out what a request has used and where its time went: from the events of its response, or by estimate. No IO."""
 
 import math
+import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from roost.cluster.errors import InvalidField
+from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.worker_state import CacheResult
 from roost.flow.config import MIN_SILENCE_S
 from roost.flow.effects import Pause
 from roost.flow.stream_events import Accepted, Completed, Phase, Progress
-from roost.gateway.records import estimates
 from roost.gateway.router.messages import Forward, Scheduled
 from roost.placement.decision import Action
+from roost.relay.json_fields import split_object
+from roost.relay.media import MEDIA_BYTES, with_short_media
 from roost.relay.messages import HttpChunk
+from roost.relay.routes import ModelIn, Route, Task, find_route
 
 MIN_WORK_S: Final = 0.5  # an attempt that fails sooner, without output, was turned away
+DEFAULT_TOKENS_PER_S: Final = 10.0  # of a model that has not been measured: low, so that nobody pays too much
+MIN_TIMED_S: Final = 0.5  # a shorter response is mostly overhead
+MAX_TIMED_MODELS: Final = 1024
+_NEW_WEIGHT: Final = 0.2
+_OUTPUT_TEXT: Final = re.compile(rb'"(?:content|text|arguments|reasoning|reasoning_content|thinking)"\s*:\s*"((?:[^"\\]++|\\.)*+)')
 
 
 class Used(NamedTuple):
@@ -114,7 +124,7 @@ class Meter:
         return ran_s if self._is_running and ran_s >= MIN_WORK_S and (self._is_confirmed or ran_s < MIN_SILENCE_S) else 0.0
 
     def _estimate(self, prompt: Forward) -> int:
-        self._prompt_tokens = self._prompt_tokens or estimates.prompt_tokens(prompt)
+        self._prompt_tokens = self._prompt_tokens or estimated_prompt_tokens(prompt)
         return self._prompt_tokens
 
     def end(self) -> None:
@@ -129,7 +139,7 @@ class Meter:
         now: float,
         *,
         has_failed: bool,
-        tokens_per_s: float = estimates.DEFAULT_TOKENS_PER_S,
+        tokens_per_s: float = DEFAULT_TOKENS_PER_S,
         max_tokens: int = 0,
         is_held: bool = False,
     ) -> Used:
@@ -146,7 +156,7 @@ class Meter:
             prefill_s, load_s = min(done.timings.prefill_s, head_s), self._load_s + done.timings.load_s
             counts, is_estimate = (done.usage.prompt_tokens, done.usage.cached_tokens, done.usage.completion_tokens), False
             if not has_failed and (done.usage.is_estimate or not counts[0]):  # older workers do not mark a missing count
-                counts = counts[0] or self._estimate(prompt), counts[1], counts[2] or estimates.tokens_in_response(prompt, body)
+                counts = counts[0] or self._estimate(prompt), counts[1], counts[2] or tokens_in_response(prompt, body)
                 is_estimate = counts[0] > 0
         else:
             head_s = min(head_s, self._decode_at - self._began_at)
@@ -157,11 +167,11 @@ class Meter:
             load_s = head_s if self._is_loading or (self._is_starting and not has_failed) else self._load_s
             counts = 0, 0, 0
             if tokens or ran_s or was_cut:
-                output_tokens = tokens or estimates.unseen_tokens(prompt, ran_s, tokens_per_s, max_tokens, is_held=is_held)
+                output_tokens = tokens or unseen_tokens(prompt, ran_s, tokens_per_s, max_tokens, is_held=is_held)
                 counts = self._estimate(prompt), 0, output_tokens
             is_estimate = any(counts)
         if self._stopped_s and self.completed is None:  # a rerun that completes has counted the same tokens
-            lost_tokens = estimates.unseen_tokens(prompt, self._stopped_s, tokens_per_s, max_tokens, is_held=True)
+            lost_tokens = unseen_tokens(prompt, self._stopped_s, tokens_per_s, max_tokens, is_held=True)
             counts, is_estimate = (counts[0] or self._estimate(prompt), counts[1], counts[2] + lost_tokens), True
         load_s = min(load_s, head_s - prefill_s)
         return Used(*counts, is_estimate, head_s - prefill_s - load_s, load_s, prefill_s, decode_s)
@@ -184,3 +194,61 @@ def combined(parts: Sequence[Used], prompt_indexes: Sequence[int | None]) -> Use
     prompt_tokens, cached_tokens = map(sum, zip(*prompts.values(), strict=True))
     output_tokens, is_estimate = sum(part.output_tokens for part in parts), any(part.is_estimate for part in parts)
     return Used(prompt_tokens, cached_tokens, output_tokens, is_estimate, *max((part[4:] for part in parts), key=sum))
+
+
+def estimated_prompt_tokens(prompt: Forward) -> int:
+    """Estimate a prompt by its text, with a fixed amount for each picture, recording or set of tensors. 0 if no model runs for it."""
+    route = _route_of(prompt)
+    if route.task is Task.TOKENIZE or route.method == "GET":
+        return 0
+    size_bytes = len(prompt.prompt_start) or _input_bytes(route, prompt.http.body)
+    return max(1, size_bytes // TOKEN_BYTES)
+
+
+def tokens_in_response(prompt: Forward, body: bytes) -> int:
+    """Estimate the generated text in the body of a response that was not streamed."""
+    if not ((route := _route_of(prompt)).task is Task.GENERATE or route.model_in is ModelIn.FORM):
+        return 0
+    return -(-sum(found.end(1) - found.start(1) for found in _OUTPUT_TEXT.finditer(body)) // TOKEN_BYTES)
+
+
+def unseen_tokens(prompt: Forward, ran_s: float, tokens_per_s: float, max_tokens: int, *, is_held: bool = False) -> int:
+    """Estimate what a server generated in `ran_s` for a response that it never sent. A stream shows all, unless its output `is_held`."""
+    if _route_of(prompt).task is not Task.GENERATE or (prompt.http.is_stream and not is_held):
+        return 0
+    tokens = max(1, int(ran_s * tokens_per_s))
+    return min(tokens, max_tokens or tokens)
+
+
+class OutputRates:
+    """Each model's recent output tokens per second that one request ran, prefill included."""
+
+    def __init__(self) -> None:
+        self._by_model: dict[str, float] = {}  # least recently measured first
+
+    def record(self, model: str, completed: Completed) -> None:
+        """Take a measurement from a finished generation."""
+        if completed.timings.served_s >= MIN_TIMED_S and completed.usage.completion_tokens and not completed.resumes:
+            rate = completed.usage.completion_tokens / completed.timings.served_s
+            self._by_model[model] = _NEW_WEIGHT * rate + (1 - _NEW_WEIGHT) * self._by_model.pop(model, rate)
+            if len(self._by_model) > MAX_TIMED_MODELS:
+                del self._by_model[next(iter(self._by_model))]
+
+    def of(self, model: str) -> float:
+        """Return a model's rate."""
+        return self._by_model.get(model, DEFAULT_TOKENS_PER_S)
+
+
+def _route_of(forward: Forward) -> Route:
+    found = find_route(forward.http.method, forward.http.path.replace("{version}", "1"))
+    return Route(forward.http.path) if found is None else found[0]
+
+
+def _input_bytes(route: Route, body: bytes) -> int:
+    if route.model_in is not ModelIn.JSON:
+        return MEDIA_BYTES
+    try:
+        model_bytes = len(split_object(body).get("model", b""))
+    except InvalidField:
+        return MEDIA_BYTES
+    return len(with_short_media(body)) - model_bytes

@@ -15,8 +15,7 @@ from roost.console.snapshots import LAST_DECISIONS
 from roost.console.traffic import NEITHER, TrafficWindow
 from roost.gateway.http.errors import ApiError
 from roost.gateway.metrics import GatewayMetrics, is_failure
-from roost.gateway.records.estimates import OutputRates
-from roost.gateway.records.meter import after
+from roost.gateway.records.meter import OutputRates, after
 from roost.gateway.records.recorder import EndedRun, RequestRecorder, RunningMark, joined_run, runs_of_call
 from roost.gateway.requests.request import ServedRequest
 from roost.service.auth.tenants import tenant_of_caller

@@ -7,7 +7,6 @@ from typing import Any, Final, TypedDict
 from roost.client.results import Decision
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import MAX_WAITED_S
-from roost.cluster.mobility import Mobility, mobility_of
 from roost.cluster.names import check_model_name
 from roost.cluster.worker_state import CacheResult
 from roost.flow.effects import CallWorker, Pause
@@ -26,6 +25,7 @@ from roost.flow.stream_events import (
 )
 from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.stream_rules import Mobility, mobility_of
 from roost.v1 import messages_pb2, worker_pb2
 
 MAX_INT32: Final = 2**31 - 1

@@ -25,8 +25,7 @@ from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.flow.config import BACKGROUND_WAIT_S, MAX_ATTEMPTS, SILENCE_S, WAITING_SILENCE_S, FlowConfig
 from roost.flow.effects import CallScheduler
 from roost.flow.flow import Flow
-from roost.flow.known_workers import KnownWorker, KnownWorkers
-from roost.flow.last_workers import LastWorkers
+from roost.flow.known_workers import KnownWorker, KnownWorkers, LastWorkers
 from roost.flow.stream_events import Completed, ResumePolicy
 from roost.gateway.router.messages import Event, Forward, RouteOptions, envelope_of
 from roost.gateway.router.run import GenerationRun

@@ -19,7 +19,6 @@ from roost.client.transport.revoked_workers import RevokedWorkers
 from roost.client.transport.targets import Target
 from roost.client.transport.worker_channels import WorkerChannels
 from roost.cluster.errors import ModelLoadFailed, NotServedHere, RoostError
-from roost.cluster.mobility import Mobility
 from roost.flow.effects import CallScheduler, CallWorker, Continue, Effect, Emit, Fail, Pause
 from roost.flow.errors import is_deadline_miss
 from roost.flow.events import FlowEvent, WorkerLost, WorkerRejected
@@ -31,6 +30,7 @@ from roost.gateway.router.failover_check import FailoverCheck
 from roost.gateway.router.messages import Event, Forward, Scheduled, attempt_to_wire, event_from_wire
 from roost.gateway.router.schedule_stream import PendingSchedule
 from roost.relay.messages import HttpChunk
+from roost.relay.stream_rules import Mobility
 from roost.service.auth.revocations import PeerCertificate
 from roost.service.errors import RemoteError, from_rpc_error, retry_after_s
 from roost.service.rpc.channels import HEARTBEATS_KEY

@@ -13,10 +13,8 @@ from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.backend import Backend
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors
-from roost.gateway.http.call import FullResponse, HttpCall, RawHeaders, StreamStart
-from roost.gateway.http.deadlines import TIMEOUT_HEADER
+from roost.gateway.http.call import TIMEOUT_HEADER, FullResponse, HttpCall, RawHeaders, StreamStart, request_id_of
 from roost.gateway.http.errors import ApiError, rpc_error_of
-from roost.gateway.http.request_ids import request_id_of
 from roost.gateway.records.recorder import CallRuns, runs_of_call
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.reporting import early_result_of

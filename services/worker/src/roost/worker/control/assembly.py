@@ -58,7 +58,7 @@ from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.registry import build_engines
 from roost.worker.execution.kv_transfer import SchedulerLink
 from roost.worker.execution.pins import SavedPins, pins_file
-from roost.worker.execution.preparation import ModelPreparation
+from roost.worker.execution.preparation import ModelPreparation, PreflightChecks
 from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.discovery import FoundGpus
 from roost.worker.gpu.health import GpuHealth
@@ -84,7 +84,6 @@ from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.memory_remedy import RamSetup, memory_remedy
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.runnable import cannot_run, warn_if_too_large, why_too_large
-from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.settings import WorkerSettings
 
 log = get_logger()

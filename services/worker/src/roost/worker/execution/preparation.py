@@ -1,18 +1,112 @@
-"""Check a model, and choose the files and LoRA adapters of its next start, before anything is evicted for it."""
+"""Check a request and its model, and choose the files and adapters of its next start, so that a load that must fail evicts nothing."""
 
-from collections.abc import Awaitable, Callable
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.chat import Chat, text_of_prompt
+from roost.cluster.errors import InvalidField, ModelLoadFailed
+from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.worker_state import CacheResult
 from roost.relay.routes import CHAT
+from roost.service.telemetry.logs import get_logger
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver
+from roost.worker.engines import boundary
+from roost.worker.engines.in_process.request import read_call
+from roost.worker.engines.interface import NO_CHAT_TEMPLATE, CountsTokens, Engine
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.hosting.model_host import OTHER_WEIGHTS, ModelHost
 from roost.worker.recipes.model_recipes import ModelRecipes
-from roost.worker.requests.preflight import PreflightChecks
+from roost.worker.timeouts import scaled_timeout
+
+CHECK_TIMEOUT_S: Final = 30.0  # allows for reading a vocabulary from a slow disk; remote servers have their own timeout
+FAILURE_TTL_S: Final = 0.5  # how long a failure is cached, to absorb bursts; shorter than the scheduler's backoff
+MAX_CACHED_FAILURES: Final = 1024
+
+log = get_logger()
+
+
+class PreflightChecks:
+    """Checks that a model can load before others are evicted for it. Concurrent requests share a check; failures are cached briefly."""
+
+    def __init__(self, engines: Mapping[str, Engine], *, clock: Callable[[], float]) -> None:
+        self._engines = engines
+        self._clock = clock
+        self._running: dict[str, asyncio.Task[None]] = {}
+        self._failed: dict[str, tuple[float, ModelSpec, str]] = {}
+        self._observers: list[Callable[[ModelLoadFailed], None]] = []
+
+    def add_observer(self, observer: Callable[[ModelLoadFailed], None]) -> None:
+        """Register an observer that is called once for each failed model check."""
+        self._observers.append(observer)
+
+    def check_request(self, request: UpstreamBody) -> None:
+        """Check a request for an engine without an HTTP server. Raises as `read_call` does, also if the prompt cannot fit the context."""
+        spec = request.spec
+        if may_have_http_server(spec.engine):
+            return
+        prompt = read_call(request).prompt
+        text, engine = text_of_prompt(prompt), self._engines.get(spec.engine)
+        least = engine.min_tokens(text) if isinstance(engine, CountsTokens) else 0
+        if least >= spec.context_limit > 0:
+            raise InvalidField(
+                "messages" if isinstance(prompt, Chat) else "prompt",
+                f"has {len(text)} characters, {least} tokens or more; the context holds {spec.context_limit}, prompt and completion",
+            )
+
+    async def check_chat(self, spec: ModelSpec) -> None:
+        """Raise InvalidField if the model is known to have no chat template."""
+        engine = self._engines.get(spec.engine)
+        with contextlib.suppress(OSError, ValueError):  # `check_model` reports unreadable files
+            if engine is not None and not await engine.supports_chat(spec):
+                raise InvalidField("messages", NO_CHAT_TEMPLATE)
+
+    async def check_model(self, spec: ModelSpec) -> None:
+        """Check that the model can be loaded. Raises ModelLoadFailed with the cause."""
+        failed = self._failed.get(spec.name)
+        if failed is not None and failed[1] == spec and self._clock() < failed[0] + FAILURE_TTL_S:
+            raise ModelLoadFailed(spec.name, failed[2])
+        task = self._running.get(spec.name)
+        if task is None:
+            task = self._running[spec.name] = asyncio.create_task(self._run_check(spec), name=f"preflight {spec.name}")
+            task.add_done_callback(lambda _: self._running.pop(spec.name))
+        await asyncio.shield(task)
+        if (failed := self._failed.get(spec.name)) is not None:
+            raise ModelLoadFailed(spec.name, failed[2])
+
+    async def _run_check(self, spec: ModelSpec) -> None:
+        """Check once that the model can load, and cache any failure. Never raises, because no request may be left to await the result."""
+        previous = self._failed.pop(spec.name, None)
+        why = await self._find_problem(spec)
+        if not why:
+            return
+        if previous is None or previous[2] != why:
+            log.warning("model_cannot_load", model=spec.name, why=why)
+        if len(self._failed) >= MAX_CACHED_FAILURES:
+            self._failed.clear()
+        self._failed[spec.name] = (self._clock(), spec, why)
+        for observer in self._observers:
+            observer(ModelLoadFailed(spec.name, why))
+
+    async def _find_problem(self, spec: ModelSpec) -> str:
+        engine = self._engines.get(spec.engine)
+        if engine is None:
+            return f"this worker has no engine named {spec.engine}"
+        try:
+            async with scaled_timeout(CHECK_TIMEOUT_S):
+                await boundary.check(engine, spec)
+        except ModelLoadFailed as error:
+            return error.why
+        except TimeoutError:
+            return f"checking the model's source timed out after {CHECK_TIMEOUT_S:g} s"
+        return ""
+
+    def __repr__(self) -> str:
+        return f"<PreflightChecks {len(self._running)} running, {len(self._failed)} failed>"
 
 
 class ModelPreparation:

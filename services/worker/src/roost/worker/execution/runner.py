@@ -36,8 +36,7 @@ from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
-from roost.worker.requests.progress import RequestProgress
-from roost.worker.requests.tool_calls import ToolCallFinder, step_of
+from roost.worker.requests.progress import RequestProgress, ToolCallFinder, step_of
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ from roost.cluster.limits import MAX_STATE_BYTES
 from roost.v1 import worker_pb2
 from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.engines.interface import KvCache
-from roost.worker.requests.resume_point import MAX_FINGERPRINT
+from roost.worker.requests.generation import MAX_FINGERPRINT
 
 Part = worker_pb2.ExportStateResponse
 

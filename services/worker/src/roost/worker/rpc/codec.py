@@ -11,15 +11,17 @@ from roost.v1 import messages_pb2, worker_pb2
 from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
 from roost.worker.requests.generation import (
+    NOTHING_GENERATED,
+    UNKNOWN_REASON,
     AcceptedEvent,
     CompletedEvent,
     DequeuedEvent,
+    Generated,
     GenerationEvent,
     GenerationRequest,
     PhaseTimes,
     StartedEvent,
 )
-from roost.worker.requests.resume_point import NOTHING_GENERATED, UNKNOWN_REASON, Generated
 from roost.worker.requests.tenancy import TenantShare, scoped_caller
 
 CACHE_RESULTS = {

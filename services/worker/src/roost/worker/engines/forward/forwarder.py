@@ -29,10 +29,12 @@ from roost.worker.engines.forward.schema_grammar import grammar_fields
 from roost.worker.engines.forward.server_quirks import (
     counting_all_choices,
     hosted_tool_warnings,
+    is_checked,
     output_fields,
     quirk_fields,
     relay_for,
     repeating_fields,
+    salt_fields,
     tenant_priority_fields,
 )
 from roost.worker.engines.interface import (
@@ -47,9 +49,7 @@ from roost.worker.engines.interface import (
     Stalled,
 )
 from roost.worker.engines.server_request import ServerRequest, ServerTraits
-from roost.worker.engines.upstream.cache_salt import salt_fields
 from roost.worker.engines.upstream.client import Call, UpstreamClient
-from roost.worker.engines.upstream.engine_fields import is_checked
 from roost.worker.engines.upstream.errors import relayed_error
 from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
 from roost.worker.engines.upstream.queries import query

@@ -1,19 +1,19 @@
 """Allow for the ways in which one kind of model server reads or answers a forwarded request differently from the others. No IO."""
 
+import hashlib
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from msgspec import Raw
 
-from roost.cluster.errors import NotServedHere
+from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.hosted_tools import is_hosted_by_anthropic, is_hosted_by_openai, skipped_tools_warning
 from roost.relay.llama_fields import chat_fields, completion_fields
-from roost.relay.messages import WARNING_HEADER, Headers
-from roost.relay.output_fields import needs_chat
-from roost.relay.priority import lowest_first_fields
+from roost.relay.messages import WARNING_HEADER, Headers, lowest_first_fields
+from roost.relay.output_fields import FieldDialect, Given, engine_fields, needs_chat
 from roost.relay.routes import (
     APPLY_TEMPLATE,
     CHAT,
@@ -24,6 +24,8 @@ from roost.relay.routes import (
     LLAMA_COMPLETION,
     MESSAGES,
     RESPONSES,
+    ModelIn,
+    Route,
     Task,
 )
 from roost.relay.stream_rules import RANDOM_SEEDS
@@ -32,9 +34,8 @@ from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay,
 from roost.worker.engines.forward.llama_embeddings import LlamaEmbeddingRelay
 from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMessagesRelay
 from roost.worker.engines.forward.response_relay import ResponseRelay
-from roost.worker.engines.server_flags import adds_priorities
+from roost.worker.engines.server_flags import adds_priorities, has_flag
 from roost.worker.engines.upstream.cut_calls import without_cut_arguments
-from roost.worker.engines.upstream.engine_fields import check_seed, fields_for_engine, is_checked
 from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.webp import WEBP_START
@@ -44,6 +45,11 @@ _DROPPED_FIELDS: Final = ("compaction", "container", "mcp_servers", "output_conf
 _DROPPED_CONTENT: Final = re.compile(rb'"type"\s*:\s*"document"|"is_error"\s*:\s*true')
 # What may change the prompt of a chat or completion on vLLM, although its tokenizer route ignores it.
 _UNCOUNTED_FIELDS: Final = ("documents", "reasoning_effort", "response_format", "suffix", "truncate_prompt_tokens")
+SALT: Final = "cache_salt"
+# A client's own fields that select a cache. Some SGLang versions append `extra_key` to the salt, so it could spell another owner's.
+_CLIENT_FIELDS: Final = (SALT, "extra_key")
+_ENGINES: Final = {ServerKind.LLAMA_CPP: FieldDialect.LLAMA_CPP, ServerKind.VLLM: FieldDialect.VLLM, ServerKind.SGLANG: FieldDialect.SGLANG}
+_SGLANG_SEEDS: Final = "--enable-deterministic-inference"
 
 
 def output_fields(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> Mapping[str, object]:
@@ -178,3 +184,36 @@ def counting_all_choices(request: UpstreamBody, relay: ResponseRelay, kind: Serv
     if kind is ServerKind.LLAMA_CPP and request.route in (CHAT, COMPLETIONS) and not request.is_one_generation:
         return LlamaChoicesRelay(request, relay)
     return relay
+
+
+def salt_fields(route: Route, owner: str, client_field: Callable[[str], object], scope: str = "") -> Mapping[str, object]:
+    """Return the fields to replace in a request. `client_field` returns what the client has sent under a name, or None.
+
+    The client's own salt divides its owner's cache further. So does `scope`, the server's `cache_scope`. A request with none of them
+    stays as it is.
+    """
+    if route.model_in is not ModelIn.JSON or route.task is Task.TOKENIZE:
+        return {}
+    own = {name: value for name in _CLIENT_FIELDS if (value := client_field(name)) is not None}
+    if not (owner or own or scope):
+        return {}
+    parts = (owner, own, scope) if scope else (owner, own)
+    return {**dict.fromkeys(own), SALT: hashlib.sha256(ascii(parts).encode()).hexdigest()}  # servers reject @ and / in a salt
+
+
+def is_checked(spec: ModelSpec, kind: ServerKind, route: Route) -> bool:
+    """Return whether Roost knows what the server reads on a route. One that the model lists in `options.routes` is the server's own."""
+    return kind in _ENGINES and route.path not in spec.extra_routes
+
+
+def fields_for_engine(spec: ModelSpec, kind: ServerKind, route: Route, names: Collection[str], given: Given) -> Mapping[str, object]:
+    """Return the fields to add, so that the server applies all of a request. Raises InvalidField."""
+    return engine_fields(_ENGINES[kind], route, names, given) if is_checked(spec, kind, route) else {}
+
+
+def check_seed(spec: ModelSpec, given: Given) -> None:
+    """Raise InvalidField for a caller's seed if the model's server is an SGLang that Roost has started to ignore seeds."""
+    if spec.preset != "sglang" or spec.command or _SGLANG_SEEDS in spec.args or has_flag(spec.args, "--config"):
+        return
+    if given("seed") not in RANDOM_SEEDS and given("temperature") != 0:
+        raise InvalidField("seed", f"is ignored by SGLang unless the args of {spec.name} have {_SGLANG_SEEDS}; add that, or leave it out")

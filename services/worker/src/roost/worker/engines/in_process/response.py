@@ -29,7 +29,7 @@ async def respond(model: Generating, request: UpstreamBody, request_id: str, res
     if resume is not None and not (request.http.can_continue and resume.first_index <= call.sampling.max_tokens):
         rerun_differs, resume = describe_mismatch(resume.fingerprint, model.fingerprint), None
     earlier_tokens = 0 if resume is None else resume.first_index
-    writer = ResponseWriter(request, request_id, earlier_tokens, includes_usage=call.includes_usage)
+    writer = ChoiceWriter(request, request_id, earlier_tokens, includes_usage=call.includes_usage)
     began_at, prefill_s, prompt_tokens = time.monotonic(), 0.0, 0
     async with aclosing(model.generate(call.prompt, call.sampling, resume)) as events:
         async for event in events:
@@ -60,7 +60,7 @@ def _for_request(event: PrefillDone, rerun_differs: str, *, can_continue: bool) 
     )
 
 
-class ResponseWriter:
+class ChoiceWriter:
     """Writes one choice. If it continues a response after a failover, the client has `earlier_tokens` of that."""
 
     def __init__(self, request: UpstreamBody, request_id: str, earlier_tokens: int, *, includes_usage: bool) -> None:

@@ -141,11 +141,6 @@ def read_error(headers: Headers, body: bytes) -> tuple[object, str]:
     return parsed, error_text(parsed)
 
 
-def error_for_response(spec: ModelSpec, status: int, headers: Headers, body: bytes) -> RoostError:
-    """Map a server's error response to a Roost error."""
-    return error_for_status(spec, status, read_error(headers, body)[1], retry_after_s(dict(headers)))
-
-
 def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -> tuple[int, bytes]:
     """Return the status and body for the client. Raises NoCapacity if the server is busy, and EngineFailed if it is at fault.
 
