@@ -67,8 +67,7 @@ async def test_the_chat_flag_sends_the_prompt_as_a_user_message(cluster: StandIn
     worker = await cluster.add_worker("worker-1")
     done = await roost("generate", "llama-7b", "Who are you?", "--chat", *at(cluster))
     assert (done.code, done.out, done.err) == (0, "Hello, world\n", "")
-    [request] = worker.requests
-    assert (request.prompt, [(message.role, message.content) for message in request.messages]) == ("", [("user", "Who are you?")])
+    assert worker.calls[0].prompt.as_objects() == [{"role": "user", "content": "Who are you?"}]
 
 
 async def test_an_empty_completion_suggests_the_chat_flag(cluster: StandInCluster, roost: Roost) -> None:

@@ -13,7 +13,7 @@ METRICS_PORTS = {"coordinator": [9100], "worker": [9101, 9201], "gateway": [9180
 METHODS = {
     "coordinator": {9000: "/roost.v1.Scheduler/GetClusterState"},
     "worker": {8001: "/roost.v1.Worker/GetState", 7846: "/roost.v1.Gossip/GetMembers"},
-    "gateway": {9080: "/roost.v1.Inference/ListModels"},
+    "gateway": {9080: "/roost.api.v1.Inference/ListModels"},
 }
 
 

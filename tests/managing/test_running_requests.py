@@ -47,7 +47,8 @@ def running(cluster, key):
     return cluster.near.request("GET", "/admin/v1/running", key).raise_for_status().json()["requests"]
 
 
-def begin(cluster, key, request_id, path="/v1/chat/completions", body=ENDLESS, phase="decode"):
+def begin(cluster, key, request_id, path="/v1/chat/completions", body=ENDLESS, phase=""):
+    phase = phase or ("decode" if body.get("stream") else "running")  # a whole response hides its tokens
     call = cluster.threads.submit(cluster.far.request, "POST", path, cluster.keys[key], {"X-Request-Id": request_id}, json=body)
     eventually(
         lambda: call.done() or (request_id, phase) in [(each["request_id"], each["phase"]) for each in running(cluster, cluster.keys[key])]
@@ -69,7 +70,7 @@ def begin(cluster, key, request_id, path="/v1/chat/completions", body=ENDLESS, p
 def test_a_cancelled_client_gets_an_error_in_its_format_and_no_worker_goes_on(cluster, path, body, is_stream):
     call = begin(cluster, "ada", "one", path, body | {"stream": is_stream})
     [row] = cluster.roost_json("requests", "--running")["requests"]
-    assert (row["key"], row["model"], row["worker"][0], row["tokens"] > 0) == ("ada", "slow", "w", True)
+    assert (row["key"], row["model"], row["worker"][0], row["tokens"] > 0) == ("ada", "slow", "w", is_stream)
     cluster.roost("cancel", "one")
     response = call.result(HANG_TIMEOUT_S)
     last = json.loads(response.text.strip().splitlines()[-1].removeprefix("data: "))

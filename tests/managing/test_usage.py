@@ -132,7 +132,10 @@ def test_totals_equal_llama_cpps_counts_in_every_api_across_a_worker_kill_and_a_
         assert (total["model"], total["requests"], total["failed"], total["estimated"]) == ("tiny", len(served), 0, 0)
         assert [total["prompt_tokens"], total["output_tokens"]] == [sum(column) for column in zip(*served, strict=True)]
         assert total["cached_tokens"] > 0
-        assert Counter(each["route"] for each in past(gateways[0], key)) == {**dict.fromkeys((*APIS, "grpc"), 4), "/v1/completions": 2}
+        assert Counter(each["route"] for each in past(gateways[0], key)) == {
+            **dict.fromkeys((*APIS, "/roost.api.v1.Inference/StreamComplete"), 4),
+            "/v1/completions": 2,
+        }
         eventually(lambda: not list(tmp_path.glob("*/spool/*.batch")))
         assert not any(b"hello" in file.read_bytes() for file in (tmp_path / "state").glob("roost.db*"))
 

@@ -209,8 +209,8 @@ async def test_a_request_that_is_sent_again_in_another_form_is_counted_once(clus
         metrics = (await http.get(f"http://127.0.0.1:{running.metrics_port}/metrics")).text.splitlines()
         async with http.stream("GET", "events") as stream, contextlib.aclosing(events_of(stream)) as frames:
             traffic = (await anext(frames))["totals"]["traffic"]
-    assert (traffic["finished"], sum(dict(traffic["errors"]).values())) == (3, 1)
-    assert sum(float(line.split()[-1]) for line in metrics if line.startswith("roost_gateway_requests_total")) == 3
+    assert (traffic["finished"], sum(dict(traffic["errors"]).values())) == (2, 0)
+    assert sum(float(line.split()[-1]) for line in metrics if line.startswith("roost_gateway_requests_total")) == 2
     assert "roost_gateway_running 0.0" in metrics
 
 

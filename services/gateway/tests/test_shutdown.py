@@ -192,3 +192,13 @@ async def test_the_drain_timeout_ends_open_streams_and_by_default_outlasts_a_res
             while await old.stream.read() is not grpc.aio.EOF:
                 pass
         assert await old.stream.code() is grpc.StatusCode.UNAVAILABLE
+
+
+async def test_the_health_name_that_the_manuals_proxies_check_follows_the_drain(cluster):
+    await cluster.add_worker("a", WorkerScript(hangs_after=1))
+    request = health_pb2.HealthCheckRequest(service="roost.v1.Inference")
+    async with BusyGateway(cluster) as old, connect(old.running) as channel:
+        check = health_pb2_grpc.HealthStub(channel).Check
+        assert (await check(request)).status == health_pb2.HealthCheckResponse.SERVING
+        await old.begin_shutdown()
+        assert (await check(request)).status == health_pb2.HealthCheckResponse.NOT_SERVING

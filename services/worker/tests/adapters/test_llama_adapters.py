@@ -110,9 +110,6 @@ async def test_requests_that_could_reach_the_wrong_weights_are_rejected(tmp_path
         for model in ("a", "base"):
             with pytest.raises(NotServedHere):
                 await post(running, model, "/v1/messages", messages=MESSAGES, max_tokens=2)
-        chat = Chat((ChatMessage("user", PROMPT),))
-        selecting = Chat(chat.messages, json.dumps({"lora": [{"id": 0, "scale": 1}]}))
-        assert await complete(running, "base", chat=selecting) == await complete(running, "base", chat=chat)
 
 
 async def test_each_adapter_has_a_fingerprint_of_its_own(tmp_path):

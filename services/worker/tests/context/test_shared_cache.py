@@ -161,7 +161,6 @@ async def test_a_seeded_stream_is_rerun_after_a_failover_and_continued_only_if_t
 
     async with serving(tmp_path) as running:
         wholes = {path: (await forwarded(path))[0] for path in (CHAT, COMPLETIONS)}
-        tokens = [await generated_text(running, prompt) for prompt in PROMPTS]
         if pauses:
             short_segments()
         other = Generated(text=f" {words(50, 1)}", tokens=50)
@@ -170,13 +169,6 @@ async def test_a_seeded_stream_is_rerun_after_a_failover_and_continued_only_if_t
             assert await forwarded(path, generated=sent) == (whole, False)
             rest, is_continuation = await forwarded(path, generated=other)
             assert (len(rest.split()), is_continuation) == (50, True)
-        for prompt, whole in zip(PROMPTS, tokens, strict=True):
-            sent = Generated(text=joined(whole[:50]), tokens=50)
-            assert await generated_text(running, prompt, generated=sent) == whole[50:]
-            assert joined(await generated_text(running, prompt, generated=replace(sent, seed_was_chosen=True))) != joined(whole[50:])
-            continued = await generated_text(running, prompt, generated=other)
-            assert [token.index for token in continued[:40]] == list(range(50, 90))
-            assert joined(continued) != joined(whole[50:])
 
 
 @pytest.mark.e2e

@@ -8,10 +8,10 @@ from roost.worker.kvcache import admission
 class OneEventAtATime(pool.Exchange):
     """A response that its reader gets event by event, as if the server were slow. Closing it loses what has not been read."""
 
-    def __init__(self, on_data):
+    def __init__(self, *arguments):
         self._has_arrived = False
         self._unread = b""
-        super().__init__(on_data)
+        super().__init__(*arguments)
 
     @property
     def is_complete(self):

@@ -12,6 +12,7 @@ from typing import Any, Final, Unpack, cast
 from roost.client.results import Decision
 from roost.cluster.chat import Chat, Prompt
 from roost.cluster.errors import InvalidField
+from roost.cluster.limits import MAX_PROMPT_BYTES
 from roost.cluster.worker_state import CacheResult
 from roost.flow.errors import GenerationInterrupted
 from roost.flow.stream_events import Completed, Exactness, FinishReason, Resumed, Timings, Usage
@@ -139,8 +140,8 @@ class TextClient(Router):
 
 def _body_of(model: str, prompt: Prompt, options: Mapping[str, Any]) -> bytes:
     """Build an OpenAI request for a stream. Raises InvalidField."""
-    if not prompt:
-        raise InvalidField("prompt", "is empty; give the text to continue")
+    if isinstance(prompt, str):
+        _check_prompt(prompt)
     fields: dict[str, object] = {"model": model, "stream": True, "temperature": options.get("temperature", 0)}
     if isinstance(prompt, Chat):
         fields |= {"messages": prompt.as_objects(), **prompt.option_values()}
@@ -156,7 +157,18 @@ def _body_of(model: str, prompt: Prompt, options: Mapping[str, Any]) -> bytes:
     try:
         return json.dumps(fields, ensure_ascii=False).encode()
     except UnicodeEncodeError as error:
+        raise InvalidField("request", f"has text that is not valid Unicode: {error.object[error.start :][:40]!r}") from error
+
+
+def _check_prompt(prompt: str) -> None:
+    if not prompt:
+        raise InvalidField("prompt", "is empty; give the text to continue")
+    try:
+        size_bytes = len(prompt.encode())
+    except UnicodeEncodeError as error:
         raise InvalidField("prompt", "is not valid Unicode text") from error
+    if size_bytes > MAX_PROMPT_BYTES:
+        raise InvalidField("prompt", f"has {size_bytes} bytes; at most {MAX_PROMPT_BYTES} are allowed")
 
 
 class _TextReader:

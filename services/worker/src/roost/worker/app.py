@@ -249,7 +249,7 @@ def _build_server(
     binding = ServiceBinding(
         SERVICE,
         lambda server: worker_pb2_grpc.add_WorkerServicer_to_server(servicer, server),
-        large_methods=("Generate", "Forward"),
+        large_methods=("Forward",),
         max_message_bytes=MAX_FORWARD_BYTES,
         heartbeat=worker_pb2.ForwardResponse(progress=worker_pb2.Progress()),
     )
