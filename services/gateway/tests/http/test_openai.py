@@ -593,3 +593,12 @@ async def test_parameters_of_other_servers_keep_their_meaning(running: RunningGa
     sent = worker.calls[0].sampling
     assert (worker.calls[0].prompt, sent.max_tokens, sent.top_k, sent.stop) == ("cut \ufffd", DEFAULT_MAX_TOKENS, 0, ())
     assert (sent.repeat_penalty, worker.requests[0].priority) == (1.5, 3)
+
+
+@pytest.mark.parametrize(("body", "most_calls"), [({"prompt": ["x", "y"], "n": -1}, 0), ({"prompt": [[["x"] * 9] * 9] * 2}, 2)])
+async def test_a_request_is_split_only_once_and_only_into_valid_choices(running, cluster, body, most_calls):
+    await cluster.add_worker("a")
+    async with httpx.AsyncClient() as client:
+        response = await client.post(f"{url_of(running)}/v1/completions", json={"model": "tiny", **body})
+    assert response.status_code == 400
+    assert len({request.request_id for request in cluster.scheduler.requests}) <= most_calls

@@ -116,7 +116,7 @@ class Backend:
         if streamed is not None and continues_at_stop_strings(engine) and not self.models.adds_stop(summary.model):
             yield await joined(route, lambda: self.send(call, route, streamed, path, is_joined=True))
             return
-        if not has_server and route in TEXT_ROUTES and not (choices := Choices(route, summary.body)).is_one:
+        if not has_server and (choices := _several_choices(call, route, summary)) is not None:
             async with aclosing(self._send_each(call, route, summary, choices)) as items:
                 async for item in items:
                     yield item
@@ -144,7 +144,7 @@ class Backend:
                 raise
             if route not in TEXT_ROUTES:
                 raise RouteUnsupported(summary.model, route.path) from error
-            if (choices := Choices(route, summary.body)).is_one:
+            if (choices := _several_choices(call, route, summary)) is None:
                 raise
             async with aclosing(self._send_each(call, route, summary, choices)) as items:
                 async for item in items:
@@ -221,6 +221,14 @@ class Backend:
             prompt_index=call.prompt_index,
             is_joined=summary.is_joined,
         )
+
+
+def _several_choices(call: HttpCall, route: Route, summary: RequestSummary) -> Choices | None:
+    """Return the choices into which a request can be split, or None. Raises InvalidField."""
+    if route not in TEXT_ROUTES or call.prompt_index is not None:  # splitting a choice again would get around MAX_CHOICES
+        return None
+    choices = Choices(route, summary.body)
+    return None if choices.is_one else choices
 
 
 def _session_of(call: HttpCall) -> str:

@@ -14,7 +14,7 @@ from msgspec import Raw
 from roost.cluster.errors import InvalidField
 from roost.gateway.http.call import JSON, FullResponse, Reply, StreamStart
 from roost.gateway.http.errors import ApiError, api_error_of_response
-from roost.relay.json_fields import join_object, raw, split_object, value_of
+from roost.relay.json_fields import is_set, join_object, raw, split_object, value_of
 from roost.relay.routes import COMPLETIONS, Route
 from roost.relay.sse import DONE, split_events, write_event
 from roost.relay.stream_rules import RANDOM_SEEDS
@@ -24,19 +24,23 @@ _Item = FullResponse | StreamStart | bytes
 
 
 class Choices:
-    """The choices of one request. Each prompt gets `n` consecutive ones. Raises InvalidField if there are too many."""
+    """The choices of one request. Each prompt gets `n` consecutive ones. Raises InvalidField if that is invalid, or too many."""
 
     def __init__(self, route: Route, body: bytes) -> None:
         self._fields = fields = split_object(body)
-        self.n = int(value_of(fields, "n_cmpl", float) or value_of(fields, "n", float) or 1)
+        name = "n_cmpl" if is_set(fields, "n_cmpl") else "n"  # llama.cpp's own name comes first
+        n = value_of(fields, name, float) if is_set(fields, name) else 1.0
+        if n is None or n < 1 or not n.is_integer():
+            raise InvalidField(name, "must be a whole number, 1 or more")
+        self.n = int(n)
         listed = (value_of(fields, "prompt", list[Raw]) or []) if route is COMPLETIONS else []
         is_batch = bool(listed) and not bytes(listed[0])[:1].isdigit()  # a list of token ids is one prompt
         self._prompts: Sequence[Raw | None] = listed if is_batch else [None]
         self.count = self.n * len(self._prompts)
-        self.is_one = self.count <= 1 and not is_batch
+        self.is_one = self.count == 1 and not is_batch
         if self.count > MAX_CHOICES:
             got = f"got {self.n}" if len(self._prompts) == 1 else f"got {self.n} for each of {len(self._prompts)} prompts"
-            raise InvalidField("n", f"must be 1 or more, and a response has at most {MAX_CHOICES} choices ({got})")
+            raise InvalidField("n", f"is too large: a response has at most {MAX_CHOICES} choices ({got:.80})")
 
     def bodies(self, model: str) -> Iterator[tuple[int, bytes]]:
         """Yield the index of each choice's prompt, and its request. A seed counts up, so that the choices differ."""

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from roost.cluster.chat import Chat, ChatMessage, Prompt, check_messages
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.limits import MAX_PROMPT_BYTES
-from roost.cluster.names import nearest_names
+from roost.cluster.names import check_priority, nearest_names
 from roost.relay.json_fields import repaired
 from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS
 from roost.worker.engines.interface import NO_EMBEDDINGS, Sampling
@@ -117,6 +117,7 @@ def read_call(request: UpstreamBody, request_id: str = "") -> EngineCall:
         raise NotServedHere(f"the {request.spec.engine} engine has no HTTP server", f"forward to {CHAT.path} or {COMPLETIONS.path}")
     body = _read_body(request.encode(request.client_model, {}))
     _check_names(body)
+    check_priority(_integer(body, "priority"))  # no server reads one on another scale
     prompts = [_chat(body)] if request.route is CHAT else _prompts(body)
     if (choices := _integer(body, "n", default=1)) < 1:
         raise InvalidField("n", f"must be 1 or more (got {choices})")
@@ -216,7 +217,7 @@ def _token_limit(body: Body, name: str) -> int:
     """Read a field such as `max_tokens`. Return 0, meaning no limit, if the field is absent or -1. Raises InvalidField below 1."""
     if name in body and _integer(body, name) < 1 and body[name] != _UNSET:
         raise InvalidField(name, "must be 1 or more; for no limit, omit it or send -1")
-    return _limit(body, name)
+    return _in_range(name, _limit(body, name), 0, 2**31 - 1)
 
 
 def _limit(body: Body, name: str) -> int:
