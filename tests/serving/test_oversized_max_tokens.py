@@ -2,7 +2,7 @@
 
 import pytest
 from example_cluster import WORKER, example_cluster, ok
-from one_call import forward_request
+from one_call import forward_request, texts_in
 from scripted_server import scripted_server
 
 pytestmark = pytest.mark.slow
@@ -54,7 +54,7 @@ def test_a_grpc_request_gets_the_rest_of_the_context(served):
     server.prompt_tokens = 3000
     with roost.cluster.worker(WORKER) as stub:
         events = stub.Forward(forward_request(model="m", prompt="hello", max_tokens=32_000))
-        assert "".join(event.token.text for event in events) == str(CONTEXT - 3000)
+        assert "".join(texts_in(events)) == str(CONTEXT - 3000)
 
 
 def test_a_prompt_that_fills_the_context_is_still_rejected(served):

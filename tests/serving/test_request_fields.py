@@ -104,7 +104,7 @@ PATHS = {
 
 def sdk_fields(api):
     if api == "Ollama":
-        kinds = (ollama_types.ChatRequest, ollama_types.RequestEnvelope, ollama_types.EmbedRequest, ollama_types.EmbeddingsRequest)
+        kinds = (ollama_types.ChatRequest, ollama_types.GenerateRequest, ollama_types.EmbedRequest, ollama_types.EmbeddingsRequest)
         return {name for kind in kinds for name in kind.model_fields} | {f"options.{name}" for name in ollama.Options.model_fields}
     kinds = {
         "Chat": [chat_create_params.CompletionCreateParamsStreaming],

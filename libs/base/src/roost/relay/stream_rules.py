@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-import msgspec
+lazy import msgspec  # the library alone is installed without it, and needs only `Mobility`
 
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI, ModelSpec, may_have_http_server
-from roost.relay.json_fields import Fields, is_set
 from roost.relay.routes import CHAT, COMPLETIONS, Route
+lazy from roost.relay.json_fields import Fields, is_set
 
 
 class Continues(enum.Flag):
@@ -95,7 +95,7 @@ def has_long_stop(fields: Fields) -> bool:
 
 
 class Mobility(enum.Enum):
-    """What another worker could do with a response. Mirrors Mobility in worker.proto."""
+    """What another worker could do with a response. Workers migrate by it, and routers fail over by it. Mirrors worker.proto."""
 
     CONTINUE = 0
     RERUN = 1  # from the start; that should give the same output, but may not
