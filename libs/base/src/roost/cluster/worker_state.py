@@ -117,11 +117,12 @@ class ModelStatus:
     background: int = 0  # running and queued background requests, which `in_flight` and `queued` leave out
     is_protected: bool = False  # background work may not evict it
     tasks: AgentTasks | None = None
-    work: ModelWork | None = None  # None until it has had a request, and from an older worker
-    is_lone: bool = False  # it has lately had one request at a time; False from an older worker
+    work: ModelWork | None = None  # None until it has had a request
+    is_lone: bool = False  # it has lately had one request at a time
     overdue_s: float = 0.0  # the further wait for a load or a request that is overdue and holds up this model; part of `ready_in_s`
     replicas: tuple[ModelStatus, ...] = ()  # by number; empty if it has only its first. See `roost.cluster.models.replicas`
     number: int = 1  # of the replica, in an entry of `replicas`
+    eviction_rank: int = 0  # of otherwise equal replicas, the worker evicts the lowest first; 0 if it does not say
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")
@@ -165,7 +166,7 @@ class ModelTiming:
     kv_token_bytes: int = 0  # a saved conversation's size per token; 0 if the worker does not save this model's conversations
     keeps_kv_in_ram: bool = False  # the model's conversations outlive an unload in the worker's RAM, from where no peer can copy them
     checkpoint_tokens: int = 0  # between the places at which a sliding-window or hybrid model can resume; 0 if it can at any token
-    speeds: ServerSpeeds | None = None  # both are None until a request has ended, and from an older worker
+    speeds: ServerSpeeds | None = None  # both are None until a request has ended
     typical: TypicalRequest | None = None
     is_load_doubtful: bool = False  # `load_time_s` rests on one load, which may have been a first start that compiled
 
@@ -365,11 +366,11 @@ class WorkerState:
     pools: tuple[MemoryPool, ...] = ()  # the host pool, then one per GPU; empty without a GPU
     stored: Mapping[ModelOrReplica, StoredModel] = field(default_factory=lambda: NOTHING_STORED)  # the same object until it changes
     fetch_rates: FetchRates = UNMEASURED_RATES
-    preempts_background: bool = False  # an older worker runs background requests like any other
-    reports_conversations: bool = False  # an older worker does not
+    preempts_background: bool = False  # only 0.6.0's schedulers read it
+    reports_conversations: bool = False  # a minimal `ReportLoad` does not
     copy_bytes_per_s: int = 0  # of its recent copies of conversations; 0 if it has made none
     conversations: HeldConversations = field(default_factory=lambda: NO_CONVERSATIONS)
-    gpu_state: str = ""  # see `roost.cluster.gpu_status`; "" from an older worker
+    gpu_state: str = ""  # see `roost.cluster.gpu_status`
     gpu_names: str = ""  # the product names of the GPUs that work
     gpu_problem: str = ""  # the driver's message about those that do not
     shared_ram_id: str = ""  # the same for the workers that share one machine's RAM; "" if this one's memory is its own

@@ -836,6 +836,7 @@ class ResidencyRecord(_message.Message):
     LONE_FIELD_NUMBER: _builtins.int
     OVERDUE_S_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
+    EVICTION_RANK_FIELD_NUMBER: _builtins.int
     phase: _messages_pb2.ModelPhase.ValueType
     """Loading or ready."""
     size_bytes: _builtins.int
@@ -862,6 +863,8 @@ class ResidencyRecord(_message.Message):
     """In the key "e/REPLICA", which a model with further replicas has for each, beside its "m/NAME": that replica's running and queued
     requests, updated at most twice a second. 0: see in_use.
     """
+    eviction_rank: _builtins.int
+    """As ModelStatus.eviction_rank. A change of this alone is sent at most every 5 seconds."""
     @_builtins.property
     def footprint(self) -> _messages_pb2.Footprint:
         """As in ModelStatus."""
@@ -891,10 +894,11 @@ class ResidencyRecord(_message.Message):
         lone: _builtins.bool = ...,
         overdue_s: _builtins.float = ...,
         requests: _builtins.int = ...,
+        eviction_rank: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_use", b"in_use", "lone", b"lone", "max_parallel", b"max_parallel", "overdue_s", b"overdue_s", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "ready_in_s", b"ready_in_s", "requests", b"requests", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "eviction_rank", b"eviction_rank", "footprint", b"footprint", "in_use", b"in_use", "lone", b"lone", "max_parallel", b"max_parallel", "overdue_s", b"overdue_s", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "ready_in_s", b"ready_in_s", "requests", b"requests", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

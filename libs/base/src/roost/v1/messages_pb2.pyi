@@ -788,6 +788,7 @@ class ModelStatus(_message.Message):
     OVERDUE_S_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
+    EVICTION_RANK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     phase: Global___ModelPhase.ValueType
@@ -815,6 +816,10 @@ class ModelStatus(_message.Message):
     replica: _builtins.int
     """In `replicas`: the replica's number, 1-64. Elsewhere, as in commands, timings and conversations, replica 2 is called "NAME#2 ", with a
     final space, which no model's name has.
+    """
+    eviction_rank: _builtins.int
+    """Of its idle replicas, the worker evicts the one with the lowest rank first. Under LRU, this is the time of the last use in
+    microseconds, on a clock that one machine's workers share. 0: not known.
     """
     @_builtins.property
     def footprint(self) -> Global___Footprint:
@@ -854,10 +859,11 @@ class ModelStatus(_message.Message):
         overdue_s: _builtins.float = ...,
         replicas: _abc.Iterable[Global___ModelStatus] | None = ...,
         replica: _builtins.int = ...,
+        eviction_rank: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "lone", b"lone", "max_parallel", b"max_parallel", "name", b"name", "overdue_s", b"overdue_s", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "replica", b"replica", "replicas", b"replicas", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "eviction_rank", b"eviction_rank", "footprint", b"footprint", "in_flight", b"in_flight", "lone", b"lone", "max_parallel", b"max_parallel", "name", b"name", "overdue_s", b"overdue_s", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "replica", b"replica", "replicas", b"replicas", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

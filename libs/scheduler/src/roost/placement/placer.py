@@ -13,18 +13,17 @@ from roost.cluster.errors import RoostError
 from roost.cluster.replica import Replica
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome
-from roost.placement.cost.card_evictions import first_victims
 from roost.placement.cost.context_fit import too_short_workers
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.demand import Demand
-from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
+from roost.placement.cost.estimates import LearnedSnapshot
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.decision import Action, Decision
 from roost.placement.explain.reasons import background_state, reason, with_cached, with_rules
 from roost.placement.explain.records import Considered, DecisionRecords, capture_considered
 from roost.placement.forecast.forecaster import Forecaster
 from roost.placement.plans.plan import PlanContext
-from roost.placement.policies.policy import Choice, Deferral, Policy, QueueState
+from roost.placement.policies.policy import Choice, Deferral, QueueState
 from roost.placement.queueing.deadlines import check_worker_wait
 from roost.placement.queueing.fairness import EMPTY_SHARES, Shares, SharesSnapshot
 from roost.placement.registry import DEFAULT_POLICY, MakePolicy, policy_factory
@@ -33,7 +32,6 @@ from roost.placement.request import LastWorker, PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.failures import Backoffs, SkippedWorker, exclude_skipped
-from roost.placement.state.fleet import Fleet
 from roost.placement.state.reservations import Reservation, ReservedWork
 from roost.placement.state.tracker import ReadySince, StateTracker
 from roost.placement.statistics import PlacementStatistics
@@ -41,10 +39,6 @@ from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 
 WaitHook = Callable[[PlacementRequest, Choice | Deferral, int, float], None]
 OverrideHook = Callable[[PlacementRequest, Choice | Deferral, float], Choice | None]
-_SERVE = Action.SERVE  # cached: enum member lookup is slow
-_COLD_START = Action.COLD_START
-_MIGRATE = Action.MIGRATE
-NO_REPLICAS: tuple[Replica, ...] = ()
 NEW = QueueState(is_new=True)
 CONFIRMED_RATIO = 2.0  # a wait in a server is believed up to this many times the longest that was lately observed there
 OVERRIDE_AFTER_S = 0.1  # a longer wait for memory or a load makes plans look for an alternative, such as a migration
@@ -70,6 +64,7 @@ class Placer:
 
     `SchedulerConfig` describes most arguments. `records` stores decisions for `roost explain`. `make_policy` builds a policy that is not in
     the registry; `policy` is then only its label. Raises InvalidField if the policy is unknown.
+    `restore` replaces the objects `fleet` and `estimates`.
     """
 
     def __init__(  # noqa: PLR0913  # mirrors SchedulerConfig
@@ -95,7 +90,6 @@ class Placer:
         self.rules = self._tracker.rules
         self.forecaster = Forecaster()
         self.failures = self._tracker.failures
-        self._failing = self.failures.by_model  # cached: read on every decision, and almost always empty
         self.is_view_shared = is_view_shared
         self._allows_deferral = allows_deferral
         self.policy = policy
@@ -105,22 +99,17 @@ class Placer:
         self._build_policy(rng, now=0.0)
         self.statistics = PlacementStatistics(f"{scheduler_id}-")
         self.shares = Shares()
-        self.confirm_reservations = self._tracker.confirm_before
         view.subscribe(self._tracker.entry_changed)
 
     def _build_policy(self, rng: Rng, now: float) -> None:
         """Create a new routing policy and cost model from the current worker state and estimates."""
-        # Cache the attributes that every decision reads.
-        self._reservations, self._estimates, self._fleet = self._tracker.reservations, self._tracker.estimates, self._tracker.fleet
-        self._lacking_gpu = self._fleet.lacking_gpu
-        self._eviction = EvictionCosts(self._fleet, self._estimates)
-        self._costs = CostModel(self._fleet, self._eviction)
-        self._eviction.now = now
-        self._policy = self._make_policy(self._fleet, rng, self._costs)
-        # Cache bound methods and skip a no-op `on_placed`: call overhead matters on this path.
-        self.choose = self._policy.choose if self._policy.can_defer else self._choose_beside_replicas
-        self._tier_name = self._estimates.tier_name
-        self._on_placed = None if type(self._policy).on_placed is Policy.on_placed else self._policy.on_placed
+        self.fleet = self._tracker.fleet
+        self.estimates = self._tracker.estimates
+        self._reservations = self._tracker.reservations
+        self._eviction = EvictionCosts(self.fleet, self.estimates)
+        self._eviction.prices.now = now
+        self._costs = CostModel(self.fleet, self._eviction)
+        self._policy = self._make_policy(self.fleet, rng, self._costs)
 
     def snapshot(self) -> PlacerSnapshot:
         """Return a snapshot of the routing state, for `restore`.
@@ -131,7 +120,7 @@ class Placer:
             self._decisions,
             self._costs.now,
             self._reservations.open(),
-            self._estimates.snapshot(),
+            self.estimates.snapshot(),
             self._tracker.ready_since(),
             self.failures.snapshot(),
             self.shares.snapshot(),
@@ -167,12 +156,12 @@ class Placer:
         request = self.resolve_alias(request)
         if not (request.prefix or request.prompt_tokens):
             return request
-        if not (self._fleet.contexts.of(request.model).shorter or request.lacking_adapter):
+        if not (self.fleet.contexts.of(request.model).shorter or request.lacking_adapter):
             return request
         is_indirect = request.adapter or request.model in self._view.indirect_names
         lacking = request.lacking_adapter if is_indirect else frozenset()
         excluded = request.excluded - request.lacking_adapter
-        unable = lacking | too_short_workers(request, excluded | lacking, self._fleet, self._costs.prospects)
+        unable = lacking | too_short_workers(request, excluded | lacking, self.fleet, self._costs.prospects)
         return replace(request, excluded=excluded | unable, lacking_adapter=unable - excluded)
 
     def resolve_alias(self, request: PlacementRequest) -> PlacementRequest:
@@ -195,25 +184,31 @@ class Placer:
             return replace(request, model=base, excluded=excluded | lacking, adapter=adapter, lacking_adapter=lacking - excluded)
         return replace(request, model=base, excluded=lacking, adapter=adapter, lacking_adapter=lacking)
 
+    # --- decisions ---
+
     def decide(self, request: PlacementRequest, now: float) -> Decision:
         """Choose a worker and reserve a slot there.
 
         Raises UnknownModel, NoWorkers, ModelTooLarge, or DeadlineImpossible if the chosen worker would start the request too late.
         """
         self.record_arrival(request, now)
-        skipped: tuple[SkippedWorker, ...] = ()
-        filtered = request
-        if request.model in self._failing or request.model in self._lacking_gpu:
-            skipped = self.failures.skipped_workers(request, self._fleet, now)
-            filtered = exclude_skipped(request, skipped)
-        choice = self.choose(filtered)
-        if self.on_wait is not None or self.override is not None:
-            choice = self._apply_plans(filtered, choice, NEW, now)
+        skipped = self._skipped_workers(request, now)
+        filtered = exclude_skipped(request, skipped) if skipped else request
+        choice = self._apply_plans(filtered, self.choose(filtered), NEW, now)
         return self._place(request, choice, now, skipped)
 
-    def _choose_beside_replicas(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | Deferral | None:
-        """Ask a policy that prices no memory. Pass over a worker whose load would evict for a replica in its own shared RAM."""
+    def _skipped_workers(self, request: PlacementRequest, now: float) -> tuple[SkippedWorker, ...]:
+        """Return the workers on which the model is failing or has lost its GPU. There are usually none."""
+        if request.model in self.failures.by_model or request.model in self.fleet.lacking_gpu:
+            return self.failures.skipped_workers(request, self.fleet, now)
+        return ()
+
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | Deferral | None:
+        """Ask the policy for a worker, and reserve nothing. Only with a `queue_state` may it defer the request."""
         choice = first = self._policy.choose(request, queue_state)
+        if self._policy.can_defer:
+            return choice
+        # The other policies price no memory, so pass over a worker whose load would evict for a replica in its own shared RAM.
         while isinstance(choice, Choice) and self._eviction.shared_ram.evicts_for_replica(choice.candidate, request.model):
             request = request.excluding([choice.candidate.node_id])
             choice = self._policy.choose(request, queue_state)
@@ -221,7 +216,7 @@ class Placer:
 
     def rejection(self, request: PlacementRequest, now: float) -> RoostError:
         """Return the error that explains why no worker can take the request."""
-        return rejection_for(self._view, self._fleet, request, self.failures.skipped_workers(request, self._fleet, now), now)
+        return rejection_for(self._view, self.fleet, request, self.failures.skipped_workers(request, self.fleet, now), now)
 
     def preview(self, request: PlacementRequest, now: float) -> Decision:
         """Choose a worker as `decide` does, but as a dry run: no decision id, reserved slot or statistics. Raises the same errors.
@@ -229,9 +224,9 @@ class Placer:
         Tie-breaking consumes random numbers, so a replay log must include dry runs to replay exactly.
         """
         self.advance(now)
-        if not self._fleet.has_ready(request.model):
+        if not self.fleet.has_ready(request.model):
             self._view.check_known(request.model)
-        skipped = self.failures.skipped_workers(request, self._fleet, now)
+        skipped = self.failures.skipped_workers(request, self.fleet, now)
         return self._place(request, self.choose(exclude_skipped(request, skipped)), now, skipped, is_dry_run=True)
 
     def _apply_plans(
@@ -243,7 +238,8 @@ class Placer:
         """
         if choice is None or (cost := choice.cost) is None:
             return choice
-        must_wait = cost.queue_s != 0 or cost.load_s != 0 or cost.contention_s != 0 or queue_state.backlog != 0 or type(choice) is Deferral
+        is_delayed = cost.queue_s != 0 or cost.load_s != 0 or cost.contention_s != 0
+        must_wait = is_delayed or queue_state.backlog > 0 or isinstance(choice, Deferral)
         if must_wait and queue_state.is_new and self.on_wait is not None:
             self.on_wait(request, choice, queue_state.backlog, now)
         if self.override is not None and (cost.memory_s > OVERRIDE_AFTER_S or cost.load_s > OVERRIDE_AFTER_S):
@@ -255,15 +251,13 @@ class Placer:
 
         An unknown model raises UnknownModel, or NoWorkers if a worker that has not reported yet might offer it.
         """
-        self._eviction.now = now  # inlined `advance`
-        if now >= self._reservations.next_expiry:
-            self.advance(now)
+        self.advance(now)
         model = request.model
-        if not self._fleet.has_ready(model):
+        if not self.fleet.has_ready(model):
             self._view.check_known(model)
-        self._estimates.demand.record_arrival(model, now)
+        self.estimates.demand.record_arrival(model, now)
         if request.priority:
-            self._estimates.demand.record_priority(model, request.priority, now)
+            self.estimates.demand.record_priority(model, request.priority, now)
 
     def decide_or_defer(self, request: PlacementRequest, queue_state: QueueState, now: float) -> Decision | Deferral:
         """Choose a worker for the request, or return a Deferral if it is cheaper to keep it queued. Call `record_arrival` first.
@@ -271,62 +265,42 @@ class Placer:
         A request whose deadline leaves no time to wait is never deferred. Raises the errors of `decide` and `check_may_be_loaded`.
         """
         self.advance(now)
-        if not self._fleet.has_ready(request.model):
-            check_may_be_loaded(self._view, self._fleet, request.model, now)
-        may_skip = request.model in self._failing or request.model in self._lacking_gpu
-        skipped = self.failures.skipped_workers(request, self._fleet, now) if may_skip else ()
+        if not self.fleet.has_ready(request.model):
+            check_may_be_loaded(self._view, self.fleet, request.model, now)
+        skipped = self._skipped_workers(request, now)
         filtered = exclude_skipped(request, skipped) if skipped else request
         if self.is_view_shared:
             queue_state = queue_state.for_load()
         choice = self.choose(filtered, queue_state if self._allows_deferral else None)
         choice = self._apply_plans(filtered, choice, queue_state, now)
         if isinstance(choice, Deferral):
-            if not 0 < request.deadline_s < choice.retry_in_s + choice.cost.own_s:
+            would_be_late = 0 < request.deadline_s < choice.retry_in_s + choice.cost.own_s
+            if not would_be_late:
                 return choice
             choice = self.choose(filtered)
         return self._place(request, choice, now, skipped, held_by=queue_state.held_by)
 
     def place_background(self, request: PlacementRequest, chosen: Candidate, now: float) -> Decision:
         """Give a background request to a worker. Nothing is reserved or charged, because the request gives way to all others."""
-        model, group = request.model, request.group
-        action = _SERVE if model in chosen.ready else _COLD_START
-        self._decisions += 1
-        if not self.is_view_shared:
-            self.statistics.record_decision(self._decisions, action, is_join=model in chosen.loading)
-        state = background_state(self._fleet, chosen, model)
-        decision = Decision(
-            f"{self.scheduler_id}-{self._decisions}",
-            request.request_id,
-            chosen.node_id,
-            chosen.state.address,
-            action,
-            0.0 if action is _SERVE else self._estimates.full_load_s(chosen, model),
-            f"background work: {chosen.node_id} {state}",
-            chosen.entry.age_s(now),
-            self.policy,
-            worker_peer_address=chosen.state.peer_address,
-            short_context_tokens=self._fleet.contexts.of(model).shorter.get(chosen.node_id, 0),
-            replica=chosen.number if chosen.number > 1 or model in chosen.replicated else 0,
-        )
-        if group is not None:
-            decision = replace(
-                decision, reason=f"{group.why}; {decision.reason}", model=request.adapter or model, has_fallback=bool(group.fallbacks)
-            )
+        model = request.model
+        is_ready = model in chosen.ready
+        action = Action.SERVE if is_ready else Action.COLD_START
+        decision_id = self._count_decision(action, is_join=model in chosen.loading)
+        wait_s = 0.0 if is_ready else self.estimates.full_load_s(chosen, model)
+        why = f"background work: {chosen.node_id} {background_state(self.fleet, chosen, model)}"
+        decision = self._decision(decision_id, request, chosen, action, wait_s, why, now)
         if self.records is not None:
-            self.records.record_decision(request, decision, capture_considered({}, chosen, (), model, self._tier_name), now, ())
+            self.records.record_decision(request, decision, capture_considered({}, chosen, (), model, self.estimates.tier_name), now, ())
         return decision
 
     def place_on_hidden(self, request: PlacementRequest, last: LastWorker, now: float) -> Decision:
         """Send a conversation back to its last worker, of which this scheduler has no report. Nothing is reserved."""
-        self._decisions += 1
-        if not self.is_view_shared:
-            self.statistics.record_decision(self._decisions, _SERVE, is_join=False)
         decision = Decision(
-            decision_id=f"{self.scheduler_id}-{self._decisions}",
+            decision_id=self._count_decision(Action.SERVE, is_join=False),
             request_id=request.request_id,
             worker_id=last.worker_id,
             worker_address=last.address,
-            action=_SERVE,
+            action=Action.SERVE,
             estimated_wait_s=0.0,
             reason=f"{last.worker_id} served this conversation's last turn, and is expected to reconnect",
             view_age_s=0.0,
@@ -337,15 +311,17 @@ class Placer:
             self.records.record_decision(request, decision, [], now, ())
         return decision
 
+    # --- loads, and what other parts of the scheduler read ---
+
     def charge_load(self, request: PlacementRequest, node_id: str, now: float) -> None:
         """Add the cost of a model load to the fair-share usage of the tenant whose request caused it."""
-        candidate = self._fleet.at(node_id, request.model)
+        candidate = self.fleet.at(node_id, request.model)
         if request.tenant is not None and candidate is not None:
             self.shares.charge(request.tenant, self._costs.load_charge_s(candidate, request.model), now)
 
     def record_load_command(self, node_id: str, model: str, now: float) -> None:
         """Record that a worker was ordered to load a model, so that decisions account for the load before it is reported."""
-        candidate = self._fleet.at(node_id, model)
+        candidate = self.fleet.at(node_id, model)
         if candidate is not None and not candidate.has_or_loads(model):
             self._reservations.make_for_load(candidate.node_id, candidate.replica_of(model), now)
             candidate.reserve()
@@ -354,27 +330,17 @@ class Placer:
     @property
     def demand(self) -> Demand:
         """The request rate of each model."""
-        return self._estimates.demand
-
-    @property
-    def estimates(self) -> WaitEstimator:
-        """The object that estimates how long a request would wait on a worker. `restore` replaces this object."""
-        return self._estimates
-
-    @property
-    def fleet(self) -> Fleet:
-        """The workers that can take new requests. `restore` replaces this object."""
-        return self._fleet
+        return self.estimates.demand
 
     @property
     def plan_context(self) -> PlanContext:
         """The state that the rules for loading and migrating models may read: the workers, the cost model and the usage forecast."""
-        return PlanContext(self._fleet, self._costs, self.forecaster)
+        return PlanContext(self.fleet, self._costs, self.forecaster)
 
     def replica_load_s(self, request: PlacementRequest) -> float | None:
         """Return the time to load another replica of the request's model, or None if no worker has it or is loading it."""
-        holder = next(iter(self._fleet.ready_on(request.model).values()), None) or self._policy.loading_worker(request)
-        return None if holder is None else self._estimates.replica_load_s(holder, request.model)
+        holder = next(iter(self.fleet.ready_on(request.model).values()), None) or self._policy.loading_worker(request)
+        return None if holder is None else self.estimates.replica_load_s(holder, request.model)
 
     def stands_for_others(self, name: str) -> bool:
         """Return whether the name is an alias or a group."""
@@ -395,16 +361,18 @@ class Placer:
         """Return the time until the request's own prefill begins on the chosen worker. Deadlines, groups and callers all get this one."""
         chosen, cost = choice.candidate, choice.cost
         if cost is None:
-            return self._estimates.of(chosen, request, now)
+            return self.estimates.of(chosen, request, now)
         estimate = choice.considered[chosen][1]
-        if not cost.ahead_s or request.model not in self._estimates.workloads.typical:
+        if not cost.ahead_s or request.model not in self.estimates.workloads.typical:
             return estimate
         status = chosen.state.models.get(request.model)
         confirmed_s = 0.0 if status is None or status.work is None else CONFIRMED_RATIO * status.work.confirmed_wait_s
         guessed_s = estimate.guessed_s + max(0.0, cost.ahead_s - confirmed_s)
         return replace(estimate, wait_s=estimate.wait_s + cost.ahead_s, guessed_s=guessed_s)
 
-    def _place(  # noqa: C901, PLR0912  # hot path: kept in one function to avoid call overhead
+    # --- from the policy's choice to a decision ---
+
+    def _place(
         self,
         request: PlacementRequest,
         choice: Choice | Deferral | None,
@@ -414,71 +382,109 @@ class Placer:
         is_dry_run: bool = False,
         held_by: str = "",
     ) -> Decision:
+        """Check the request's deadline, reserve its slot and explain the choice. `held_by` names the rule that kept it queued."""
         if choice is None:
-            raise rejection_for(self._view, self._fleet, request, skipped, now)
+            raise rejection_for(self._view, self.fleet, request, skipped, now)
         if not isinstance(choice, Choice):
             raise TypeError(f"{self.policy} deferred a request that cannot wait")
-        chosen, cost, moves = choice.candidate, choice.cost, choice.moves
+        chosen, model = choice.candidate, request.model
         estimate = self.expected_wait(request, choice, now)
-        if request.deadline_s and request.deadline_s < estimate.wait_s:
-            check_worker_wait(request, chosen, estimate, self._estimates)
-        action, is_join, spare_copies = _SERVE, False, NO_REPLICAS
-        if estimate.load_s is not None:
-            action, is_join = _COLD_START, estimate.is_loading or request.model in chosen.reserved.by_model
-            if cost is not None and not is_join:
-                spare_copies = first_victims(self._eviction, chosen, request.model)
-        if moves:
-            action = _MIGRATE
-        records = self.records
-        considered = [] if records is None else self._considered(choice, request.model)  # capture the workers' load before reserving
+        if 0 < request.deadline_s < estimate.wait_s:
+            check_worker_wait(request, chosen, estimate, self.estimates)
+
+        # All of this describes the workers as they were before the request, so it must precede the reservation.
+        needs_load = estimate.load_s is not None
+        is_join = needs_load and (estimate.is_loading or model in chosen.reserved.by_model)
+        starts_load = needs_load and not is_join
+        action = Action.COLD_START if needs_load else Action.SERVE
+        if choice.moves:
+            action = Action.MIGRATE
+        victims = self._eviction.named_victims(chosen, model) if starts_load and choice.cost is not None else ()
+        considered = [] if self.records is None else self._considered(choice, model)
+
         decision_id = ""
         if not is_dry_run:
-            if self._on_placed is not None:
-                self._on_placed(request, choice)
-            if request.tenant is not None:
-                loads = action is not _SERVE and not is_join
-                self.shares.charge(request.tenant, self._costs.request_charge_s(chosen, request.model, loads=loads), now)
-            self._decisions += 1
-            decision_id = f"{self.scheduler_id}-{self._decisions}"
-            work = None
-            if (request.prefix or request.input_bytes) and cost is not None:
-                work = ReservedWork(round(1000 * cost.first_token_s), self._costs.prospects.prompt_tokens(request))
-            reservation = Reservation(chosen.node_id, request.model, request.priority, now, work, chosen.number)
-            self._reservations.make(decision_id, reservation, chosen.host.reserved)
-            chosen.reserve()
-            if not self.is_view_shared:
-                self.statistics.record_decision(self._decisions, action, is_join=is_join)
-        why = reason(self._fleet, request, chosen, self._policy.because, estimate, moves)
-        cache_peer = ""
-        if (cached := choice.cached) is not None:
-            why, cache_peer = with_cached(why, cached), cached.peer
-        decision = Decision(
-            decision_id,
-            request.request_id,
-            chosen.node_id,
-            chosen.state.address,
-            action,
-            estimate.wait_s,
-            with_rules(why, choice.rule, held_by, self.tuning.turn_loads) if choice.rule or held_by else why,
-            age_s if (age_s := now - chosen.host.entry.received_at) > 0.0 else 0.0,
-            self.policy,
-            moves=moves,
-            spare_copies=spare_copies,
-            cache_peer=cache_peer,
-            worker_peer_address=chosen.state.peer_address,
-            short_context_tokens=self._fleet.contexts.of(request.model).shorter.get(chosen.node_id, 0),
-            replica=chosen.number if chosen.number > 1 or (cost is not None and request.model in chosen.replicated) else 0,
-        )
-        if (group := request.group) is not None:
-            model = request.adapter or request.model
-            decision = replace(decision, reason=f"{group.why}; {decision.reason}", model=model, has_fallback=bool(group.fallbacks))
-        if records is not None:
-            records.record_decision(request, decision, considered, now, skipped)
+            decision_id = self._count_decision(action, is_join=is_join)
+            self._reserve(decision_id, request, choice, now, starts_load=starts_load)
+        why = self._reason(request, choice, estimate, held_by)
+        decision = self._decision(decision_id, request, chosen, action, estimate.wait_s, why, now, choice, victims)
+        if self.records is not None:
+            self.records.record_decision(request, decision, considered, now, skipped)
         return decision
 
+    def _count_decision(self, action: Action, *, is_join: bool) -> str:
+        """Count a decision, and return its id."""
+        self._decisions += 1
+        if not self.is_view_shared:  # a sidecar hears the outcomes of only its own worker
+            self.statistics.record_decision(self._decisions, action, is_join=is_join)
+        return f"{self.scheduler_id}-{self._decisions}"
+
+    def _reserve(self, decision_id: str, request: PlacementRequest, choice: Choice, now: float, *, starts_load: bool) -> None:
+        """Charge the request's tenant, and count the request on its worker until that reports it."""
+        chosen = choice.candidate
+        self._policy.on_placed(request, choice)
+        if request.tenant is not None:
+            self.shares.charge(request.tenant, self._costs.request_charge_s(chosen, request.model, loads=starts_load), now)
+        work = None
+        if choice.cost is not None and (request.prefix or request.input_bytes):
+            work = ReservedWork(round(1000 * choice.cost.first_token_s), self._costs.prospects.prompt_tokens(request))
+        reservation = Reservation(chosen.node_id, request.model, request.priority, now, work, chosen.number)
+        self._reservations.make(decision_id, reservation, chosen.host.reserved)
+        chosen.reserve()
+
+    def _reason(self, request: PlacementRequest, choice: Choice, estimate: Estimate, held_by: str) -> str:
+        why = reason(self.fleet, request, choice.candidate, self._policy.because, estimate, choice.moves)
+        if choice.cached is not None:
+            why = with_cached(why, choice.cached)
+        if choice.rule or held_by:
+            why = with_rules(why, choice.rule, held_by, self.tuning.turn_loads)
+        return why
+
+    def _decision(  # noqa: PLR0913, PLR0917
+        self,
+        decision_id: str,
+        request: PlacementRequest,
+        chosen: Candidate,
+        action: Action,
+        wait_s: float,
+        why: str,
+        now: float,
+        choice: Choice | None = None,
+        victims: tuple[Replica, ...] = (),
+    ) -> Decision:
+        """Build the decision that sends a request to `chosen`. Background work has no `choice` of a policy."""
+        model, group = request.model, request.group
+        # A policy that prices nothing has chosen only a worker, which then picks among its replicas.
+        has_chosen_replica = model in chosen.replicated and (choice is None or choice.cost is not None)
+        return Decision(
+            decision_id=decision_id,
+            request_id=request.request_id,
+            worker_id=chosen.node_id,
+            worker_address=chosen.state.address,
+            action=action,
+            estimated_wait_s=wait_s,
+            reason=why if group is None else f"{group.why}; {why}",
+            view_age_s=chosen.host.entry.age_s(now),
+            policy=self.policy,
+            moves=() if choice is None else choice.moves,
+            spare_copies=victims,
+            model="" if group is None else request.adapter or model,
+            has_fallback=group is not None and bool(group.fallbacks),
+            cache_peer="" if choice is None or choice.cached is None else choice.cached.peer,
+            worker_peer_address=chosen.state.peer_address,
+            short_context_tokens=self.fleet.contexts.of(model).shorter.get(chosen.node_id, 0),
+            replica=chosen.number if chosen.number > 1 or has_chosen_replica else 0,
+        )
+
     def _considered(self, choice: Choice, model: str) -> list[Considered]:
-        others = () if choice.considered else self._fleet.ready_on(model).values()
-        return capture_considered(choice.considered, choice.candidate, others, model, self._tier_name)
+        others = () if choice.considered else self.fleet.ready_on(model).values()
+        return capture_considered(choice.considered, choice.candidate, others, model, self.estimates.tier_name)
+
+    # --- ending reservations ---
+
+    def confirm_reservations(self, node_id: str, made_before: float) -> None:
+        """Treat all requests assigned to the worker before `made_before` as received."""
+        self._tracker.confirm_before(node_id, made_before)
 
     def settle(self, node_id: str, outcomes: Sequence[DecisionOutcome], now: float) -> None:
         """Process a worker's confirmation of requests routed to it: free the slots reserved for them, and correct the cache hit counts."""
@@ -496,9 +502,9 @@ class Placer:
 
         The methods `decide` and `settle` already include this step.
         """
-        self._eviction.now = now
+        self._eviction.prices.now = now
         if now >= self._reservations.next_expiry:
             self._tracker.expire(now)
 
     def __repr__(self) -> str:
-        return f"<Placer {self.policy}, {self._fleet!r}, {self._reservations!r}, {self.statistics!r}>"
+        return f"<Placer {self.policy}, {self.fleet!r}, {self._reservations!r}, {self.statistics!r}>"

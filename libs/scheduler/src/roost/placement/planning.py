@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection
 
 from roost.cluster.memory.victims import Victims
 from roost.placement.config import SchedulerConfig
-from roost.placement.cost.card_evictions import first_victims
 from roost.placement.decision import Decision
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect
 from roost.placement.placer import Placer
@@ -150,7 +149,7 @@ class Planner:
     def _start_load(self, load: PlannedLoad, now: float) -> None:
         context = self._placer.plan_context
         target = context.fleet.at(load.node_id, load.model)
-        spare_copies = () if load.in_place_of or target is None else first_victims(context.eviction, target, load.model)
+        spare_copies = () if load.in_place_of or target is None else context.eviction.named_victims(target, load.model)
         self._placer.record_load_command(load.node_id, load.model, now)
         victims = Victims(load.in_place_of, spare_copies, load.evicts_no_other)
         self._emit(LoadEffect(*self._placer.fleet.address(load.node_id, load.model), load.why, victims))

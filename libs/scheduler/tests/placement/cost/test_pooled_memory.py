@@ -89,7 +89,11 @@ def test_only_models_on_the_chosen_gpu_are_evicted_and_priced():
     assert [each.replica.model for each in eviction.victims(candidate)] == ["a", "cpu", "large-2", "b"]
     assert evicted_for(case, "large") == {"large-2"}
     case.placer.demand.record_report(running(**{"large-2": 2}), eviction.now)
-    assert eviction.forecast_for(candidate, "large").eviction_s == eviction.eviction_cost_s(candidate, "large-2") > 0
+    assert (
+        eviction.forecast_for(candidate, "large").eviction_s
+        == eviction.prices.cost_s(candidate, "large-2", eviction.prices.usage(candidate, "large-2"))
+        > 0
+    )
     assert eviction.forecast_for(candidate, "c").eviction_s == 0
     assert eviction.fits_at_no_cost(candidate, "c")
     assert not eviction.fits_at_no_cost(candidate, "large")

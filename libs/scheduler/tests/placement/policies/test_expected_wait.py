@@ -106,10 +106,10 @@ def test_cost_components_are_reported_separately() -> None:
     placer = case.placer
     placer.record_arrival(PlacementRequest("r", "llama-7b"), 2.0)
     case.record_overlap("phi-2", 2.0)
-    candidate = placer._fleet.get("w")
+    candidate = placer.fleet.get("w")
     assert candidate is not None
     cost, _ = placer._costs.of(candidate, PlacementRequest("r", "llama-7b"))
-    rate = placer._estimates.demand.rate("phi-2", 2.0)
+    rate = placer.estimates.demand.rate("phi-2", 2.0)
     assert cost.load_s == 2.0
     assert cost.eviction_s == pytest.approx(swap_delay_s(rate, load_s=1.0, service_s=0.1, slots=8))
     assert cost.first_token_s == pytest.approx(0.005)
@@ -188,8 +188,8 @@ def test_evicting_one_of_three_lightly_used_replicas_has_a_cost_if_they_have_few
     fleet, costs, _ = placer.plan_context
     there = fleet.get("a")
     assert there is not None
-    assert (costs.eviction.eviction_cost_s(there, "phi-2") > 0) == is_missed
-    assert costs.eviction.surplus_replicas(there, "llama-7b") == (() if is_missed else (Replica("phi-2"),))
+    assert (costs.eviction.prices.cost_s(there, "phi-2", costs.eviction.prices.usage(there, "phi-2")) > 0) == is_missed
+    assert costs.eviction.named_victims(there, "llama-7b") == (() if is_missed else (Replica("phi-2"),))
 
 
 @st.composite
@@ -224,7 +224,7 @@ def test_the_choice_among_ready_workers_matches_a_full_scan(states: list[WorkerS
     for _ in range(decisions):
         model = rng.choice(["llama-7b", "phi-2"])
         request = PlacementRequest("r", model)
-        holders = case.placer._fleet.ready_on(model)
+        holders = case.placer.fleet.ready_on(model)
         if holders:
             found = policy._replicas.cheapest(request, None, {})
             assert found is not None
@@ -240,7 +240,7 @@ def test_in_a_small_cluster_the_choice_is_what_a_scan_over_all_workers_would_fin
 ) -> None:
     """Exact at priority 0 when the ranking covers every worker. At higher priorities a worker with the model may be missed."""
     case = Case("expected-wait", states)
-    policy, costs, fleet = case.placer._policy, case.placer._costs, case.placer._fleet
+    policy, costs, fleet = case.placer._policy, case.placer._costs, case.placer.fleet
     assert isinstance(policy, ExpectedWait)
     for _ in range(decisions):
         request = PlacementRequest("r", "llama-7b", priority)

@@ -20,15 +20,17 @@ def holding_of(model: ModelStatus | CatalogueModel) -> Holding:
 
 
 def empty_memory(state: WorkerState) -> FreeMemory:
-    """Return the host and per-GPU memory that would be free if the worker had no model loaded. The worker must have GPUs."""
-    pools = state.pools
-    return FreeMemory(state.memory_capacity_bytes or UNLIMITED_BYTES, pools[0].capacity_bytes, [pool.capacity_bytes for pool in pools[1:]])
+    """Return the host and per-GPU memory that would be free if the worker had no model loaded. A worker without GPUs is one pool."""
+    total_bytes = state.memory_capacity_bytes or UNLIMITED_BYTES
+    capacities = [pool.capacity_bytes for pool in state.pools] or [total_bytes]
+    return FreeMemory(total_bytes, capacities[0], capacities[1:])
 
 
 def unused_memory(state: WorkerState) -> FreeMemory:
-    """Return the free host and GPU memory of a worker with GPUs, according to its report."""
-    cards = [pool.capacity_bytes - pool.used_bytes for pool in state.pools]
-    return FreeMemory((state.memory_capacity_bytes or UNLIMITED_BYTES) - state.memory_used_bytes, cards.pop(0), cards)
+    """Return a worker's free host and per-GPU memory, according to its report."""
+    total_bytes = (state.memory_capacity_bytes or UNLIMITED_BYTES) - state.memory_used_bytes
+    free_bytes = [pool.capacity_bytes - pool.used_bytes for pool in state.pools] or [total_bytes]
+    return FreeMemory(total_bytes, free_bytes[0], free_bytes[1:])
 
 
 def used_ram_bytes(state: WorkerState) -> int:
@@ -97,7 +99,7 @@ def has_gpu_for(entry: WorkerEntry, model: str) -> bool:
         return False
     if known is not None and state.pools:
         return known.footprint is not None
-    return state.gpu_state == GPU_READY or (bool(state.pools) and not state.gpu_state)  # an older worker reports only its pools
+    return state.gpu_state == GPU_READY or (bool(state.pools) and not state.gpu_state)
 
 
 def has_lost_gpu_for(entry: WorkerEntry, model: str) -> bool:

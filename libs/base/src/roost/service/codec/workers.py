@@ -92,6 +92,7 @@ def model_to_wire(status: ModelStatus) -> messages_pb2.ModelStatus:
         work=work_to_wire(status.work),
         lone=status.is_lone,
         overdue_s=status.overdue_s,
+        eviction_rank=status.eviction_rank,
     )
     if status.footprint is not None:
         wire.footprint.CopyFrom(footprint_to_wire(status.footprint))
@@ -159,6 +160,7 @@ def _status_from_wire(
         wire.overdue_s,
         replicas,
         number,
+        wire.eviction_rank,
     )
 
 

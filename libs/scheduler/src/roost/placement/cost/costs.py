@@ -174,7 +174,7 @@ class CostModel:
 
     def other_queues_s(self, candidate: Candidate, model: str) -> float:
         """Estimate how long the worker will be busy with the requests that the scheduler has queued for its other loaded models."""
-        queued, uses = self.demand.queued_by_model, self.eviction.usage
+        queued, uses = self.demand.queued_by_model, self.eviction.prices.usage
         resident = queued.keys() & candidate.state.models.keys()
         others = ((queued[other], uses(candidate, other)) for other in resident if other != model and other not in candidate.fetching)
         return math.fsum(waiting * use.service_s / max(1, use.replicas) for waiting, use in others) / candidate.state.slots

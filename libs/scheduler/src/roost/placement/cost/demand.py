@@ -111,10 +111,6 @@ class Demand:
         priority, seen_at = self._priorities.get(model, (0, now))
         return priority if now - seen_at <= self.window_s else 0
 
-    def is_recent(self, model: str, now: float) -> bool:
-        """Return whether the model has had a request within twice the window, here or at another scheduler."""
-        return now - self._recent.get(model, (0.0, -math.inf))[1] <= 2.0 * self.window_s or self.remote_rate(model) > 0.0
-
     def record_report(self, state: WorkerState, written_at: float) -> None:
         """Note the models whose requests overlap, on the reporting worker or in this scheduler's queues.
 

@@ -25,8 +25,7 @@ from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, ReportDelta
 from roost.placement.cost.demand import Demand, DemandSnapshot
 from roost.placement.cost.grown_sizes import as_large_as_replicas
-from roost.placement.cost.memory import HeldMemory, held_memory
-from roost.placement.cost.pooled_memory import HeldPools
+from roost.placement.cost.memory import HeldMemory
 from roost.placement.cost.service_times import ServiceTimes
 from roost.placement.cost.workloads import Workloads
 from roost.placement.request import PlacementRequest
@@ -45,6 +44,28 @@ class LearnedSnapshot(NamedTuple):
     service_time_s: tuple[tuple[str, float], ...]
     load_time_s: tuple[tuple[str, float], ...]
     demand: DemandSnapshot
+
+
+class _Load(NamedTuple):
+    """The `seconds` until a model is ready. The other fields are as in `Estimate`."""
+
+    seconds: float
+    memory_s: float = 0.0
+    fetch_s: float = 0.0
+    tier: StorageTier | None = None
+
+    def estimate(self, wait_s: float, ahead: int, *, is_loading: bool = False, guessed_s: float = 0.0) -> Estimate:
+        """Return the estimate for a request that waits `wait_s` in all, for this load and for a slot."""
+        return Estimate(
+            wait_s,
+            ahead,
+            load_s=self.seconds,
+            is_loading=is_loading,
+            memory_s=self.memory_s,
+            fetch_s=self.fetch_s,
+            tier=self.tier,
+            guessed_s=guessed_s,
+        )
 
 
 class WaitEstimator:
@@ -75,37 +96,30 @@ class WaitEstimator:
         known = self._view.model(model)
         return known is not None and known.size_bytes > 0 and not known.is_simulated
 
+    # --- learning from reports ---
+
     def learn(self, before: WorkerEntry | None, after: WorkerEntry | None, delta: ReportDelta | None = None) -> None:
         """Update the service and load time estimates from a worker's report.
 
-        `before` and `after` are the worker's old and new state; `before` is None for a new worker, `after` for a removed one. `delta` lists
-        the models whose timings may have changed. Without it, all are compared.
+        `before` is None for a new worker, and `after` for a removed one. `delta` lists the timings that may have changed.
         """
         if before is not None and after is not None and bool(before.state.pools) != bool(after.state.pools):
             self.learn(before, None)  # its measurements belong to another kind of worker now
             before, delta = None, None
-        if delta is not None and not delta.changed_timings:
+        old = NO_TIMINGS if before is None else before.state.timings
+        new = NO_TIMINGS if after is None else after.state.timings
+        changed = _changed_timings(old, new, delta)
+        if not changed:
             return
-        known: Mapping[ModelOrReplica, ModelTiming] = NO_TIMINGS if before is None else before.state.timings
-        timings: Mapping[ModelOrReplica, ModelTiming] = NO_TIMINGS if after is None else after.state.timings
-        if delta is None and known == timings:
-            return
-        named = {*known, *timings} if delta is None else delta.changed_timings
-        measured = [name for name in named if (now := timings.get(name)) is not (was := known.get(name)) and now != was]
-        if not measured:
-            return
-        models = [name for name in measured if isinstance(name, str)]  # a further replica has only speeds of its own
-        self.services.learn(models, known, timings)
-        self.workloads.learn(measured, None if before is None else before.state, None if after is None else after.state)
-        has_new_load = False
+        models = [name for name in changed if isinstance(name, str)]  # a further replica has only speeds of its own
+        self.services.learn(models, old, new)
+        self.workloads.learn(changed, None if before is None else before.state, None if after is None else after.state)
         for model in models:
-            load_s = timings.get(model, NEVER_MEASURED).load_time_s
-            is_kept = model in self._load_time_s or len(self._load_time_s) < MAX_MODELS
-            if load_s and load_s != known.get(model, NEVER_MEASURED).load_time_s and is_kept:
+            load_s = new.get(model, NEVER_MEASURED).load_time_s
+            has_space = model in self._load_time_s or len(self._load_time_s) < MAX_MODELS
+            if load_s and load_s != old.get(model, NEVER_MEASURED).load_time_s and has_space:
                 self._load_time_s[model] = load_s
-                has_new_load = True
-        if has_new_load:
-            self._follow_load_times()
+                self._follow_load_times()
 
     def _follow_load_times(self) -> None:
         """Update the mean load time, and the demand window that is a multiple of it."""
@@ -126,54 +140,63 @@ class WaitEstimator:
         self._follow_load_times()
         self.demand.restore(snapshot.demand)
 
+    # --- the wait for a model that is ready ---
+
     def of(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
         """Estimate how long the request would wait before it starts, if it were sent to the worker `candidate` now."""
         model = request.model
         if model not in candidate.ready:
             if model in candidate.loading or model in candidate.reserved.by_model:
-                return self._with_load(candidate, request, now)
-            return self._with_first_load(candidate, request, now)
-        base = candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
-        if base is FREE_SLOT or not (request.priority or base is DEPENDS_ON_MODEL):  # a free slot is free at any priority
+                return self._behind_load(candidate, request, now)
+            return self._with_cold_start(candidate, request, now)
+        base = self._base(candidate)
+        if base is FREE_SLOT:  # at any priority
             return base
-        return self._of_ready(candidate, request)
+        if request.priority or base is DEPENDS_ON_MODEL:
+            return self._of_ready(candidate, request)
+        return base
 
     def _of_ready(self, candidate: Candidate, request: PlacementRequest) -> Estimate:
         status = candidate.state.models[request.model]
-        overdue_s, own = status.overdue_s, status.in_flight + status.queued + candidate.reserved.by_model.get(request.model, 0)
-        if own < status.max_parallel and candidate.outstanding < candidate.state.slots and candidate.state.busy_slots and not overdue_s:
+        if status.overdue_s:
+            estimate = self._for_slot(candidate, request, status)
+            return replace(estimate, wait_s=estimate.wait_s + status.overdue_s, guessed_s=status.overdue_s)
+        own_requests = status.in_flight + status.queued + candidate.reserved.by_model.get(request.model, 0)
+        has_free_slot = candidate.state.busy_slots > 0 and candidate.outstanding < candidate.state.slots  # none busy may mean not reported
+        if has_free_slot and own_requests < status.max_parallel:
             return FREE_SLOT
-        estimate = self._for_slot(candidate, request)
-        if overdue_s:
-            return replace(estimate, wait_s=estimate.wait_s + overdue_s, guessed_s=overdue_s)
-        return estimate
+        return self._for_slot(candidate, request, status)
 
-    def _for_slot(self, candidate: Candidate, request: PlacementRequest) -> Estimate:
+    def _for_slot(self, candidate: Candidate, request: PlacementRequest, status: ModelStatus) -> Estimate:
+        """Estimate the wait for one of the worker's slots, and for one of the model's own if it may use only some."""
         model = request.model
         ahead, free = ahead_and_free(candidate, request.priority)
-        status = candidate.state.models[model]
-        blocked = candidate.blocked_requests
-        if blocked is None:
-            blocked = count_blocked(candidate)
-        waiting = (max(ahead - blocked, min(status.queued, ahead)) if blocked else ahead) - free
-        if waiting > (round_size := _round_size(candidate)) and not _has_more_urgent(candidate, request.priority):
+        # Requests that wait for a load, or for another model at its limit, take no free slot.
+        competing = max(ahead - count_blocked(candidate), min(status.queued, ahead))
+        waiting = competing - free
+        round_size = _round_size(candidate)
+        if waiting > round_size and not _has_more_urgent(candidate, request.priority):
+            # The worker's models take turns, so the request passes most of another model's backlog.
             waiting = int(min(waiting, max(round_size, ahead_in_turns(candidate, model))))
-        if 0 < status.max_parallel < candidate.state.slots:
-            return self._with_concurrency_limit(candidate, request, status, ahead, waiting)
-        if waiting < 0:
-            return FREE_SLOT
-        service_s = candidate.service_time_s or self.mixed_service_s(candidate, model)
-        return Estimate((waiting + 1) * service_s / candidate.state.slots, waiting, None, False, 0.0)
+        wait_s = self._slot_wait_s(candidate, model, waiting + 1)
+        if not 0 < status.max_parallel < candidate.state.slots:
+            return FREE_SLOT if waiting < 0 else Estimate(wait_s, ahead=waiting)
+        own_waiting = _waiting_for_own_slots(candidate, request, status, ahead)
+        own_wait_s = (own_waiting + 1) * self.model_service_s(candidate, model) / status.max_parallel
+        return Estimate(max(wait_s, own_wait_s), ahead=max(0, waiting, own_waiting))
 
     def ready_wait_s(self, candidate: Candidate, request: PlacementRequest) -> float:
         """Quickly estimate how long a default-priority request would wait on a worker that already has its model loaded."""
-        base = candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
+        base = self._base(candidate)
         return base.wait_s if base.wait_s >= 0 else self._of_ready(candidate, request).wait_s
 
     def base_wait_s(self, candidate: Candidate) -> float | None:
         """Return how long a default-priority request would queue on this worker. Return None if the wait differs from model to model."""
-        base = candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
+        base = self._base(candidate)
         return None if base is DEPENDS_ON_MODEL else base.wait_s
+
+    def _base(self, candidate: Candidate) -> Estimate:
+        return candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
 
     def _base_estimate(self, candidate: Candidate) -> Estimate:
         """Estimate how long a default-priority request would queue on this worker. Return DEPENDS_ON_MODEL if that varies by model."""
@@ -193,69 +216,73 @@ class WaitEstimator:
             service_s = candidate.cache_service_time(self._mean_service_s(candidate))
         if not service_s:
             return DEPENDS_ON_MODEL
-        return Estimate((waiting + 1) * service_s / slots, waiting, None, False, 0.0)
+        return Estimate((waiting + 1) * service_s / slots, ahead=waiting)
 
-    def _with_concurrency_limit(
-        self, candidate: Candidate, request: PlacementRequest, status: ModelStatus, ahead: int, waiting: int
-    ) -> Estimate:
-        """Estimate a request's wait on a worker where its model is loaded but may use only some of the request slots.
+    # --- the wait for a load ---
 
-        `ahead` counts the requests that will start first, and `waiting` counts those of them that find no free slot.
-        """
-        model, concurrency, reserved = request.model, status.max_parallel, candidate.reserved
-        reserved_here = reserved.by_model.get(model, 0)
-        arriving_first = min(reserved.count - reserved.at_or_above(request.priority), reserved_here)
-        left = max(0, concurrency - status.in_flight - arriving_first)
-        waiting_here = min(status.queued + reserved_here, ahead) - left
-        interval_s = (waiting_here + 1) * self.model_service_s(candidate, model) / concurrency
-        return Estimate(max(0.0, interval_s, self._slot_wait_s(candidate, model, waiting + 1)), max(0, waiting, waiting_here), None, False)
-
-    def _with_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
+    def _behind_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
         """Estimate the request's wait on a worker that is already loading its model, or is about to."""
         model = request.model
         status = candidate.state.models.get(model)
         ahead, free = ahead_and_free(candidate, request.priority)
-        load_s, memory_s, fetch_s, tier = self._load_s(candidate, model, status, now), 0.0, 0.0, None
-        if status is None:
-            tier = self.tier(candidate, model)
-            fetch_s = self._fetch_s(candidate, model, tier)
-            memory_s = max(0.0, self._memory_s(candidate, model, now) - fetch_s)
-        elif model in candidate.fetching:
-            ahead += status.queued
-        load_s += memory_s
         concurrency = candidate.state.slots
-        if status is not None and status.max_parallel:
-            concurrency = min(concurrency, status.max_parallel)
-        same_load = min(ahead, candidate.reserved.by_model.get(model, 0) + (0 if status is None else status.queued))
-        wait_s = load_s + self._slot_wait_s(candidate, model, same_load + 1 - concurrency, concurrency)
-        if (releases := ahead - same_load + 1 - free) > 0:
-            wait_s = _expected_max_s(wait_s, self._slot_wait_s(candidate, model, 1), releases)
-        wait_s = max(wait_s, self._slot_wait_s(candidate, model, ahead + 1 - free))
-        guessed_s = wait_s - load_s if status is None else status.overdue_s  # a worker reports a model's slots only with its load
-        tier = None if tier is _DISK else tier
-        return Estimate(wait_s, max(0, ahead - free), load_s, status is not None, memory_s, fetch_s, tier, guessed_s)
-
-    def _with_first_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
-        """Estimate the request's wait if it caused a cold start on this worker."""
-        model = request.model
-        memory_s, fetch_s = self._memory_s(candidate, model, now), 0.0
-        tier: StorageTier | None = self.tier(candidate, model)
-        if tier is _DISK:
-            load_s, tier = self.disk_load_s(candidate, model) + memory_s, None
+        same_load = candidate.reserved.by_model.get(model, 0)
+        if status is None:
+            load = self._new_load(candidate, model, now)
         else:
-            fetch_s = self._fetch_s(candidate, model, tier)
-            memory_s = max(0.0, memory_s - fetch_s)
-            load_s = self.full_load_s(candidate, model) + memory_s
-        base = candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
+            load = _Load(self._remaining_load_s(candidate, status, now))
+            concurrency = min(concurrency, status.max_parallel or concurrency)
+            same_load += status.queued
+            if model in candidate.fetching:  # `ahead` leaves out the requests that wait for a download
+                ahead += status.queued
+        same_load = min(ahead, same_load)
+
+        # The requests that wait for the same load start first, `concurrency` at a time.
+        wait_s = load.seconds + self._slot_wait_s(candidate, model, same_load + 1 - concurrency, concurrency)
+        # Meanwhile the other models' requests must free a slot.
+        wait_s = self._with_slot_wait_s(candidate, model, wait_s, releases=ahead - same_load + 1 - free)
+        # Neither can be faster than the worker gets through all of them.
+        wait_s = max(wait_s, self._slot_wait_s(candidate, model, ahead + 1 - free))
+
+        # A worker reports a model's slots only with its load, so until then the queueing is a guess.
+        guessed_s = wait_s - load.seconds if status is None else status.overdue_s
+        return load.estimate(wait_s, max(0, ahead - free), is_loading=status is not None, guessed_s=guessed_s)
+
+    def _with_cold_start(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
+        """Estimate the request's wait if it caused a load on this worker."""
+        load = self._new_load(candidate, request.model, now)
+        base = self._base(candidate)
         if base is FREE_SLOT:
-            return Estimate(load_s, 0, load_s, False, memory_s, fetch_s, tier)
-        if not (request.priority or base is DEPENDS_ON_MODEL):
-            releases = base.ahead + 1
-            return Estimate(_expected_max_s(load_s, base.wait_s / releases, releases), releases - 1, load_s, False, memory_s, fetch_s, tier)
-        ahead, free = ahead_and_free(candidate, request.priority)
-        releases = ahead + 1 - free
-        wait_s = _expected_max_s(load_s, self._slot_wait_s(candidate, model, 1), releases) if releases > 0 else load_s
-        return Estimate(wait_s, max(0, ahead - free), load_s, False, memory_s, fetch_s, tier)
+            return load.estimate(load.seconds, ahead=0)
+        if request.priority or base is DEPENDS_ON_MODEL:
+            ahead, free = ahead_and_free(candidate, request.priority)
+            wait_s = self._with_slot_wait_s(candidate, request.model, load.seconds, releases=ahead + 1 - free)
+            return load.estimate(wait_s, max(0, ahead - free))
+        releases = base.ahead + 1
+        return load.estimate(_expected_max_s(load.seconds, base.wait_s / releases, releases), base.ahead)
+
+    def _new_load(self, candidate: Candidate, model: str, now: float) -> _Load:
+        """Estimate a load that the worker has not begun."""
+        memory_s = self._memory_s(candidate, model, now)
+        tier = self.tier(candidate, model)
+        if tier is _DISK:
+            return _Load(self.disk_load_s(candidate, model) + memory_s, memory_s)
+        fetch_s = self._fetch_s(candidate, model, tier)
+        memory_s = max(0.0, memory_s - fetch_s)  # a fetch needs no memory, so it overlaps that wait
+        return _Load(self.full_load_s(candidate, model) + memory_s, memory_s, fetch_s, tier)
+
+    def _remaining_load_s(self, candidate: Candidate, status: ModelStatus, now: float) -> float:
+        if status.ready_in_s:
+            return max(0.0, status.ready_in_s - candidate.entry.age_s(now))
+        return self.full_load_s(candidate, status.name)
+
+    def _with_slot_wait_s(self, candidate: Candidate, model: str, ready_s: float, *, releases: int) -> float:
+        """Return when a model is ready, which takes `ready_s`, and `releases` requests have freed their slots too."""
+        if releases <= 0:
+            return ready_s
+        return _expected_max_s(ready_s, self._slot_wait_s(candidate, model, 1), releases)
+
+    # --- service times ---
 
     def model_service_s(self, candidate: Candidate, model: str) -> float:
         """Return the mean run time of one request for the model on the worker: as measured, else the mean of all models, else a default."""
@@ -318,11 +345,7 @@ class WaitEstimator:
         """
         return (estimate.wait_s if self.is_service_known else estimate.load_s or 0.0) - estimate.fetch_s - estimate.guessed_s
 
-    def _load_s(self, candidate: Candidate, model: str, status: ModelStatus | None, now: float) -> float:
-        """Return the time until the model would be ready on the worker, excluding any wait for memory."""
-        if status is not None and status.ready_in_s:
-            return max(0.0, status.ready_in_s - candidate.entry.age_s(now))
-        return self.full_load_s(candidate, model)
+    # --- load times ---
 
     def tier(self, candidate: Candidate, model: str) -> StorageTier:
         """Return where the worker would get the model's weights from, such as its memory, its disk, another worker or the hub."""
@@ -422,38 +445,26 @@ class WaitEstimator:
         measured_s = self._load_time_s.get(model)
         return _default_load_s(self._catalogue_entry(candidate, model), self._tuning) if measured_s is None else measured_s
 
+    # --- memory ---
+
     def _memory_s(self, candidate: Candidate, model: str, now: float) -> float:
         """Return the seconds until the worker has enough free memory to load the model."""
-        candidate, replica = candidate.host, candidate.replica_of(model)
-        known = self._catalogue_entry(candidate, model)
-        if known is None or not known.size_bytes or not candidate.state.memory_capacity_bytes:
+        worker = candidate.host
+        known = self._catalogue_entry(worker, model)
+        if known is None or not known.size_bytes or not worker.state.memory_capacity_bytes:
             return 0.0
-        if candidate.unpinned_pools:
-            pools = candidate.held_pools or candidate.cache_held_pools(self._held_pools(candidate, model))
-            seconds = pools.seconds_until(_holding_on(candidate, replica, known))
-            return seconds and max(0.0, seconds - candidate.entry.age_s(now))
-        held = candidate.held_memory or candidate.cache_held_memory(self._held_memory(candidate, model))
-        if known.size_bytes <= held.free_bytes:
-            return 0.0
-        return max(0.0, held.seconds_until(known.size_bytes) - candidate.entry.age_s(now))
+        held = worker.held_memory or worker.cache_held_memory(self._held_memory(worker, model))
+        after_report_s = held.seconds_until(_holding_on(candidate, model, known))
+        return max(0.0, after_report_s - worker.entry.age_s(now))
 
-    def _held_memory(self, candidate: Candidate, model: str) -> HeldMemory:
-        return held_memory(
-            candidate.state,
-            size_of=lambda name: self.size_bytes(candidate, name),
-            load_s=lambda status: status.ready_in_s or self.full_load_s(candidate, status.name),
-            service_s=self.mixed_service_s(candidate, model),
-            fetching=candidate.fetching,
-        )
-
-    def _held_pools(self, candidate: Candidate, model: str) -> HeldPools:
-        return HeldPools(
-            candidate.state,
-            candidate.statuses,
-            lambda replica: self.holding_for(candidate, replica),
-            lambda status: status.ready_in_s or self.full_load_s(candidate.record_of(status.replica), status.name),
-            self.mixed_service_s(candidate, model),
-            candidate.fetching,
+    def _held_memory(self, worker: Candidate, model: str) -> HeldMemory:
+        return HeldMemory(
+            worker.state,
+            worker.statuses,
+            holding_for=lambda replica: self.holding_for(worker, replica),
+            load_s=lambda status: status.ready_in_s or self.full_load_s(worker.record_of(status.replica), status.name),
+            service_s=self.mixed_service_s(worker, model),
+            fetching=worker.fetching,
         )
 
     def holding(self, candidate: Candidate, model: str) -> Holding:
@@ -461,7 +472,7 @@ class WaitEstimator:
         known = self._catalogue_entry(candidate, model)
         if known is None:
             return Holding(0)
-        wanted = _holding_on(candidate.host, candidate.replica_of(model), known)
+        wanted = _holding_on(candidate, model, known)
         return as_large_as_replicas(wanted, candidate, known.name, self._ready_on(known.name)) if known.is_auto_sized else wanted
 
     def holding_for(self, worker: Candidate, replica: Replica) -> Holding:
@@ -481,6 +492,38 @@ class WaitEstimator:
         return (None if catalogue is None else catalogue.models.get(model)) or self._view.model(model)
 
 
+def _changed_timings(
+    old: Mapping[ModelOrReplica, ModelTiming], new: Mapping[ModelOrReplica, ModelTiming], delta: ReportDelta | None
+) -> list[ModelOrReplica]:
+    """Return the names whose timings differ between 2 reports. Without a `delta`, all are compared."""
+    if delta is None and old == new:
+        return []
+    names = {*old, *new} if delta is None else delta.changed_timings
+    return [name for name in names if old.get(name) != new.get(name)]
+
+
+def _waiting_for_own_slots(candidate: Candidate, request: PlacementRequest, status: ModelStatus, ahead: int) -> int:
+    """Count the requests that wait before this one for the slots that its model may use. Free slots make the count negative."""
+    reserved = candidate.reserved
+    on_their_way = reserved.by_model.get(request.model, 0)
+    # Less urgent requests that were sent earlier arrive first, and take free slots.
+    less_urgent = min(reserved.count - reserved.at_or_above(request.priority), on_their_way)
+    free = max(0, status.max_parallel - status.in_flight - less_urgent)
+    return min(status.queued + on_their_way, ahead) - free
+
+
+def _holding_on(candidate: Candidate, model: str, known: CatalogueModel) -> Holding:
+    """Return the host and GPU memory that the candidate's replica needs. One in sleep mode must wake on the same GPUs as before."""
+    worker = candidate.host
+    if known.footprint is None or not worker.state.pools:
+        return Holding(known.size_bytes)
+    replica = candidate.replica_of(model)
+    stored = worker.state.stored.get(replica.key)
+    if stored is not None and stored.footprint is not None and len(stored.footprint.cards) == known.footprint.gpus:
+        return holding_of(known).on(stored.footprint.cards)
+    return holding_of(known).avoiding(worker.sibling_cards(replica))
+
+
 def _round_size(candidate: Candidate) -> float:
     """Return the length of a worker's queue beyond which a request's place in it depends on its model."""
     return candidate.state.slots + len(candidate.ready) if len(candidate.ready) > 1 else math.inf
@@ -488,14 +531,6 @@ def _round_size(candidate: Candidate) -> float:
 
 def _has_more_urgent(candidate: Candidate, priority: int) -> bool:
     return any(candidate.state.queue_by_priority[priority + 1 :])
-
-
-def _holding_on(candidate: Candidate, replica: Replica, known: CatalogueModel) -> Holding:
-    """Return the host and GPU memory that a replica needs on the worker. One in sleep mode must wake on the same GPUs as before."""
-    wanted, stored = holding_of(known), candidate.state.stored.get(replica.key)
-    if stored is None or stored.footprint is None or known.footprint is None or len(stored.footprint.cards) != known.footprint.gpus:
-        return wanted.avoiding(candidate.sibling_cards(replica))
-    return wanted.on(stored.footprint.cards)
 
 
 def _expected_max_s(load_s: float, interval_s: float, releases: int) -> float:

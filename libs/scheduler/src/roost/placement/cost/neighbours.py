@@ -27,7 +27,7 @@ def running_beside(fleet: Fleet, worker: Candidate, replica: Replica, wanted: Fo
 
 def requests_if_alone(worker: Candidate, replica: Replica) -> int:
     """Return the result of `running_beside` quickly for a replica that has its GPUs to itself, and -1 for any other."""
-    if len(worker.unpinned_pools) <= 2 or replica not in _unshared(worker) or worker.unreported_loads():
+    if not worker.has_several_gpus or replica not in _unshared(worker) or worker.unreported_loads():
         return -1
     status = worker.status_of(replica)
     return -1 if status is None else status.in_flight + status.queued + worker.reserved.count_for(replica)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from roost.cluster.memory.pools import FreeMemory, Holding
-from roost.cluster.tracking.worker_memory import holding_of, used_ram_bytes
+from roost.cluster.tracking.worker_memory import used_ram_bytes
 from roost.placement.cost.estimates import WaitEstimator
 from roost.placement.cost.memory import EvictionForecast, Victim
 from roost.placement.state.candidate import Candidate
@@ -42,15 +42,15 @@ class SharedRamCosts:
         return wanted_bytes > 0 and wanted_bytes > self.free_bytes(candidate)
 
     def victims_for(self, candidate: Candidate, model: str, victims_on: VictimsOn) -> list[SharedVictim] | None:
-        """Return the models that give way to a load, the costliest last, or None if they free too little.
+        """Return the models that give way to a load, in the order in which they do, or None if they free too little.
 
         The model's own replicas are no victims: they compute on the same cores, so replacing one gains nothing.
         """
         missing_bytes = self._estimates.holding(candidate, model).host_bytes - self.free_bytes(candidate)
         workers = self._fleet.sharing_ram_with(candidate)
         found = [SharedVictim(owner, victim) for owner in workers for victim in victims_on(owner) if victim.replica.model != model]
-        found.sort(key=lambda each: (each.victim.is_protected, each.victim.evictable_in_s > 0, each.victim.cost_per_byte))
-        eviction = FreeMemory(0, 0, []).eviction_for(Holding(missing_bytes), [Holding(self._ram_bytes(each)) for each in found])
+        found.sort(key=lambda each: each.victim.order)
+        eviction = FreeMemory(0, 0, []).eviction_for(Holding(missing_bytes), [Holding(each.victim.holding.host_bytes) for each in found])
         return None if eviction is None else [found[at] for at in eviction.victims]
 
     def evicts_for_replica(self, candidate: Candidate, model: str) -> bool:
@@ -64,11 +64,6 @@ class SharedRamCosts:
         estimates = self._estimates
         waiting = [each.replica for each in worker.statuses if not each.size_bytes and estimates.needs_memory_soon(worker, each.name)]
         return sum([estimates.holding_for(worker, replica).host_bytes for replica in waiting + worker.unreported_loads()])
-
-    def _ram_bytes(self, each: SharedVictim) -> int:
-        status = each.owner.status_of(each.victim.replica)
-        holding = self._estimates.holding_for(each.owner, each.victim.replica) if status is None else holding_of(status)
-        return holding.host_bytes
 
 
 def combined(forecasts: Sequence[EvictionForecast]) -> EvictionForecast:

@@ -51,9 +51,6 @@ class SurplusMemory:
         sizes = accumulate(self._eviction.estimates.size_bytes(candidate, name) for name in candidate.group.loadable)
         if candidate.group.is_open or not all(size <= candidate.unpinned_bytes for size in sizes):
             return False
-        return not candidate.unpinned_pools or self._pools_hold_all(candidate)
-
-    def _pools_hold_all(self, candidate: Candidate) -> bool:
         free = empty_memory(candidate.state)
         for name in sorted(candidate.group.loadable):
             wanted = self._eviction.estimates.holding(candidate, name)

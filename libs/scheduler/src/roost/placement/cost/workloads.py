@@ -195,7 +195,7 @@ def scaled(speeds: ServerSpeeds, prefill_factor: float, decode_factor: float) ->
 
 
 def _with_older_timing(pooled: ServerSpeeds, timing: ModelTiming) -> ServerSpeeds:
-    """An older worker reports only a mean prefill time, as does one that has served no request since it got a saved conversation."""
+    """A worker that has served no request since it got a saved conversation reports only a mean prefill time."""
     if not timing.prompt_token_s:
         return pooled
     return ServerSpeeds(timing.prompt_token_s, 0.0, pooled.step_s, pooled.read_s)

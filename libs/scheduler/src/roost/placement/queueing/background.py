@@ -44,7 +44,7 @@ class BackgroundDispatcher:
         self._foreground = foreground
         self._queues: dict[QueueKey, BackgroundQueue] = {}
         self._missing_since: dict[str, float] = {}  # for the models of groups that no worker is eligible for
-        self.capacity = IdleCapacity(view, placer, foreground, self._queues, self.queued, confirm_s)
+        self.capacity = IdleCapacity(view, placer, self._queues, self.queued, confirm_s)
 
     def schedule(self, request: PlacementRequest, now: float) -> Decision | Ticket:
         """Choose a worker, or queue the request. Raises UnknownModel, ModelTooLarge, ModelLoadFailed, NoWorkers or NoCapacity."""

@@ -24,7 +24,6 @@ from roost.placement.cost.memory import Victim
 from roost.placement.decision import Decision
 from roost.placement.placer import Placer
 from roost.placement.queueing.background_queue import BackgroundQueue, QueueKey
-from roost.placement.queueing.dispatcher import Dispatcher
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
@@ -45,7 +44,6 @@ class IdleCapacity:
         self,
         view: ClusterView,
         placer: Placer,
-        foreground: Dispatcher,
         queues: Mapping[QueueKey, BackgroundQueue],
         queued: Mapping[str, int],
         confirm_s: float,
@@ -54,7 +52,6 @@ class IdleCapacity:
         self.is_unsettled = False
         self._view = view
         self._placer = placer
-        self._foreground = foreground
         self._queues = queues
         self._queued = queued
         self._confirm_s = confirm_s
@@ -73,7 +70,7 @@ class IdleCapacity:
     def has_changed(self, worker: Candidate, now: float) -> bool:
         """Return whether the worker may be able to load another model than at the last call."""
         state = worker.state
-        idle = [(each.replica, each.background > 0, each.is_ready) for each in worker.statuses if not self._is_protected(worker, each, now)]
+        idle = [(each.replica, each.background > 0, each.is_ready) for each in worker.statuses if not self._is_protected(each)]
         is_busy = self._is_loading(worker, now), worker.queue_depth > worker.awaiting_fetch, bool(worker.fetching)
         seen = idle, (worker.group, state.memory_used_bytes, state.failing, *is_busy)
         before = self._seen.get(worker.node_id)
@@ -135,9 +132,6 @@ class IdleCapacity:
 
     def _has_idle_time(self, worker: Candidate, model: str) -> bool:
         """Return whether no other request waits for what a background request would use on the worker."""
-        if not worker.state.preempts_background:
-            self.is_unsettled = True
-            return not (worker.queue_depth or self._foreground.count)
         status = worker.state.models.get(model)
         return not status.queued if status is not None else worker.queue_depth <= worker.awaiting_fetch
 
@@ -160,13 +154,10 @@ class IdleCapacity:
         """Count the slots that the model has left on the worker. Queued requests make it negative."""
         status, sent = worker.state.models.get(model), self._unconfirmed_on(worker, now)
         reported = 0 if status is None else status.in_flight + status.queued + status.background
-        free = worker.slots_for(model) - sent.count(worker.replica_of(model)) - reported
-        return free if worker.state.preempts_background else min(free, worker.state.slots - worker.outstanding - len(sent))
+        return worker.slots_for(model) - sent.count(worker.replica_of(model)) - reported
 
     def _prefetch(self, worker: Candidate, model: str) -> int:
         """Return how many requests may queue on the worker, so that no slot idles while the next one is on its way."""
-        if not worker.state.preempts_background:
-            return 0
         if self._placer.is_view_shared:
             return MAX_WORKER_QUEUE
         share = self._placer.tuning.lookahead_s / self._placer.estimates.model_service_s(worker, model)
@@ -210,7 +201,7 @@ class IdleCapacity:
 
         def allowed_on(owner: Candidate) -> list[Victim]:
             statuses = {each.replica: each for each in owner.host.statuses}
-            unprotected = [each for each in eviction.victims(owner) if not self._is_protected(owner, statuses[each.replica], now)]
+            unprotected = [each for each in eviction.victims(owner) if not self._is_protected(statuses[each.replica])]
             return [each for each in unprotected if ignores_work or not self._has_work(owner, statuses[each.replica], now)]
 
         victims: Sized | None
@@ -220,11 +211,11 @@ class IdleCapacity:
             victims = eviction.victims_for(worker, model, allowed_on(worker))
         return None if victims is None else len(victims)
 
-    def _is_protected(self, worker: Candidate, status: ModelStatus, now: float) -> bool:
+    def _is_protected(self, status: ModelStatus) -> bool:
         demand, name = self._placer.demand, status.name
         if status.is_protected or status.in_flight or status.queued or name in demand.queued_by_model:
             return True
-        return self._placer.fleet.is_at_min_replicas(name) or (not worker.state.preempts_background and demand.is_recent(name, now))
+        return self._placer.fleet.is_at_min_replicas(name)
 
     def _has_work(self, worker: Candidate, status: ModelStatus, now: float) -> bool:
         """Return whether a loaded model has background work on the worker, or may get more in a moment."""
@@ -248,7 +239,7 @@ class IdleCapacity:
         began_before = now - max(TURN_S, TURN_LOADS * self._placer.estimates.disk_load_s(worker, model))
         if worker.ready_since.get(model, -math.inf) > began_before or model not in worker.ready:
             return False
-        return not self._is_protected(worker, worker.state.models[model], now) and any(
+        return not self._is_protected(worker.state.models[model]) and any(
             queue.oldest.since <= began_before
             and not self.has_replica(queue.model, queue.request.excluded)
             and self._placer.may_take(worker.node_id, queue.model, queue.request.excluded)

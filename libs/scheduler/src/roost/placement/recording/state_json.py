@@ -154,27 +154,32 @@ def columns(row: object, *defaults: object) -> Sequence[Any]:
     return (*row, *defaults[len(row) :])
 
 
-def _optional_status_columns(status: ModelStatus) -> tuple[Json, ...]:
+def _optional_status_columns(status: ModelStatus) -> list[Json]:
+    """Return the last columns of a status, without those at the end that have their defaults."""
     footprint = None if status.footprint is None else footprint_to_json(status.footprint)
     row = None
     if (tasks := status.tasks) is not None:
         row = tasks.announced, tasks.inferred, tasks.priority, tasks.reload_s, tasks.prefill_s, tasks.return_share
-    if status.is_lone or status.overdue_s:
-        work = None if status.work is None else tuple(status.work)
-        return footprint, status.background, status.is_protected, row, work, status.is_lone, status.overdue_s
-    if status.work is not None:
-        return footprint, status.background, status.is_protected, row, tuple(status.work)
-    if row is not None:
-        return footprint, status.background, status.is_protected, row
-    if status.background or status.is_protected:
-        return footprint, status.background, status.is_protected
-    return () if footprint is None else (footprint,)
+    work = None if status.work is None else tuple(status.work)
+    groups: list[tuple[Json, ...]] = [
+        (footprint,),
+        (status.background, status.is_protected),
+        (row,),
+        (work,),
+        (status.is_lone, status.overdue_s),
+        (status.eviction_rank,),
+    ]
+    while groups and not any(groups[-1]):
+        groups.pop()
+    return [column for group in groups for column in group]
 
 
 def _models(rows: Json) -> Mapping[str, ModelStatus]:
     models = {}
     for row in cast("Rows", rows):
-        *first, tasks, work, is_lone, overdue_s = columns(row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False, None, None, False, 0.0)
+        *first, tasks, work, is_lone, overdue_s, rank = columns(
+            row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False, None, None, False, 0.0, 0
+        )
         name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel, footprint, background, is_protected = first
         replica = as_replica(from_wire_name(name))
         models[replica] = ModelStatus(
@@ -193,6 +198,7 @@ def _models(rows: Json) -> Mapping[str, ModelStatus]:
             work=None if work is None else checked(ModelWork(*columns(work)), "models.work"),
             is_lone=is_lone,
             overdue_s=overdue_s,
+            eviction_rank=index(rank),
             footprint=None if footprint is None else footprint_from_json(footprint),
         )
     return by_model(models.values())

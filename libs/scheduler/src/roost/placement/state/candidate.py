@@ -14,8 +14,7 @@ from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
 from roost.cluster.work import ServerSpeeds
 from roost.cluster.worker_state import ModelStatus, ModelTiming, ReportDelta, WorkerState
-from roost.placement.cost.memory import EvictionCache, HeldMemory, Residents
-from roost.placement.cost.pooled_memory import ExpectedMemory, HeldPools
+from roost.placement.cost.memory import EvictionCache, ExpectedMemory, HeldMemory, Residents
 from roost.placement.state.replica_entries import replica_entry, with_first_replicas
 from roost.placement.state.reservations import ReservationTotals
 from roost.placement.state.sent_conversations import SentConversations
@@ -31,16 +30,16 @@ class Estimate:
 
     wait_s: float
     ahead: int
-    load_s: float | None  # time until the model is ready; None if it already is
-    is_loading: bool
+    load_s: float | None = None  # time until the model is ready; None if it already is
+    is_loading: bool = False
     memory_s: float = 0.0  # the part of `load_s` spent waiting for memory
     fetch_s: float = 0.0  # the part of `load_s` spent downloading, if the load has not started
     tier: StorageTier | None = None  # where such a load gets the weights; None for the worker's own disk
     guessed_s: float = 0.0  # a further part of `wait_s` that no observed wait has confirmed
 
 
-FREE_SLOT = Estimate(0.0, 0, None, False)
-DEPENDS_ON_MODEL = Estimate(-1.0, 0, None, False)  # sentinel: the wait differs between the worker's ready models
+FREE_SLOT = Estimate(wait_s=0.0, ahead=0)
+DEPENDS_ON_MODEL = Estimate(wait_s=-1.0, ahead=0)  # sentinel: the wait differs between the worker's ready models
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +107,6 @@ class Candidate:
         "has_overdue",
         "has_unsized",
         "held_memory",
-        "held_pools",
         "indexed_keys",
         "loading",
         "max_indexed_key",
@@ -163,8 +161,6 @@ class Candidate:
         self.has_unsized = False  # some model has no size yet, because it waits for memory
         self.unpinned_pools: tuple[int, ...] = ()  # `unpinned_bytes` for the host and each GPU; empty without GPUs
         self.unusable_bytes = 0  # memory that no model can fill; 0 without GPUs
-        self.held_pools: HeldPools | None = None
-        self.expected_memory: ExpectedMemory | None = None
         self._stored = NOTHING_STORED  # the mapping from which `sleepers` and `fetching` were read
         self.sleepers: tuple[Replica, ...] = ()  # in sleep mode, which any load may evict
         self.fetching: tuple[str, ...] = ()  # loading models whose files are still downloading
@@ -182,6 +178,11 @@ class Candidate:
     def host(self) -> Candidate:
         """The record of the whole worker, which has the memory."""
         return self._host or self
+
+    @property
+    def has_several_gpus(self) -> bool:
+        """Whether the worker has a choice of GPUs."""
+        return len(self.host.unpinned_pools) > 2
 
     def replica_of(self, model: str) -> Replica:
         """Return the replica of the model that this record stands for."""
@@ -256,12 +257,12 @@ class Candidate:
         self.state = state
         if self._host is None and (state.pools or self.unpinned_pools):
             self.unpinned_pools, self.unusable_bytes = unpinned_pools(entry.state), unusable_memory(entry)
-            self.held_pools = self.expected_memory = None
         # Computed lazily by `WaitEstimator`, once per report.
         self.service_time_s: float | None = None
         self.blocked_requests: int | None = None
         self.held_memory: HeldMemory | None = None
-        self.residents: Residents | None = None  # computed lazily by `EvictionCosts`
+        self.expected_memory: ExpectedMemory | None = None  # computed lazily by `EvictionCosts`, as is the next
+        self.residents: Residents | None = None
         self.unshared: AbstractSet[Replica] | None = None  # computed lazily by `requests_if_alone`
         self._count_load()
 
@@ -381,10 +382,6 @@ class Candidate:
 
     def cache_held_memory(self, held: HeldMemory) -> HeldMemory:
         self.held_memory = held
-        return held
-
-    def cache_held_pools(self, held: HeldPools) -> HeldPools:
-        self.held_pools = held
         return held
 
     def cache_expected_memory(self, expected: ExpectedMemory) -> ExpectedMemory:

@@ -1,7 +1,7 @@
 """Remember which workers were lately sent which prompt prefixes and sessions.
 
 This covers what workers' reports cannot: shared prefixes, the places where prompts diverge, requests that are still on their way, and the
-conversations of older workers and clients.
+conversations of workers that report none.
 """
 
 import math

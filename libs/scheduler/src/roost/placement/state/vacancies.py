@@ -11,7 +11,7 @@ def vacancy_on(worker: Candidate, model: str) -> Candidate | None:
     A sleeping replica comes first. There is none while another waits for memory, because that one's GPUs are not known yet.
     """
     catalogue = worker.entry.catalogue
-    known = None if catalogue is None or len(worker.unpinned_pools) <= 2 else catalogue.models.get(model)
+    known = None if catalogue is None or not worker.has_several_gpus else catalogue.models.get(model)
     if known is None or not known.can_replicate:
         return None
     reported = {each.number: each for each in worker.statuses if each.name == model}

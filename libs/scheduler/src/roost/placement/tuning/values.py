@@ -38,7 +38,6 @@ class Tuning:
     silence_requests: float = 5.0  # expected but missing, before traffic counts as stopped; at most 1 Poisson gap in 150 is longer
     shift_deviations: float = 3.5  # standard deviations that mark a shift in demand: 1 false positive in 2,000 checks
     shift_factor: float = 1.5  # the moving average follows smaller changes in a request rate fast enough
-    outlier_ratio: float = 1.5  # has no effect; accepted for compatibility
     speed_noise_ratio: float = 1.2  # a worker's speeds are its own if they differ by more from those of its kind
     service_deviance: float = 6.0  # marks a rarely used model's service time as its own; noise exceeds it 1 time in 50
     default_service_s: float = 2.0  # until measured: 0.1 s TTFT and 128 tokens at 15 ms (llm-d simulator, "small-l40s")
@@ -73,9 +72,6 @@ class Tuning:
     prefetch_max_s: float = 0.3  # a longer queue at the worker gives up too much of late binding
     deferral_factor: float = 1.0  # total wait per second of eviction cost; 1 is the ski rental rule, within twice the optimum
     turn_loads: float = 4.0  # the longest that agents' tasks keep another model waiting; more gains little, and chats wait longer
-    negligible_eviction_loads: float = 0.1  # has no effect; accepted for compatibility
-    cheap_eviction_loads: float = 2.0  # the same
-    min_batch_requests: float = 2.0  # the same
     tenant_batch_loads: float = 0.5  # a tenant's work sent to wait for a load; at 0, models are evicted before their queue is served
 
     # --- Replicate ---

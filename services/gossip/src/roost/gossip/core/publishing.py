@@ -9,7 +9,7 @@ from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.replicas import all_replicas
 from roost.cluster.replica import ModelOrReplica, Replica
 from roost.cluster.report_fields import gossiped_values
-from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelTiming, WorkerState
+from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelStatus, ModelTiming, WorkerState
 from roost.gossip.core.conversation_records import ConversationRecords
 from roost.gossip.core.records import (
     CATALOGUE,
@@ -243,6 +243,8 @@ class Publisher:
         for key in [MODEL + key.removeprefix(STORED) for key in changed if key.startswith(STORED)]:
             if key in wanted and wanted[key] != self._published.get(key):
                 changed[key] = wanted[key]  # a fetch's time left is renewed with its progress, since the first estimate can be far off
+        if COUNTERS in changed:  # each request changes an eviction rank, so the ranks are sent only as often as the counters
+            changed.update({key: value for key, value in wanted.items() if _has_new_rank(self._published.get(key), value)})
         gone = [key for key in published if key not in wanted]
         return {**dict.fromkeys(gone), **changed}
 
@@ -255,6 +257,10 @@ class Publisher:
                 del self._published[key]
             else:
                 self._published[key] = value
+
+
+def _has_new_rank(before: Record | None, after: Record) -> bool:
+    return isinstance(before, ModelStatus) and isinstance(after, ModelStatus) and before.eviction_rank != after.eviction_rank
 
 
 def _is_measured(record: Record) -> bool:

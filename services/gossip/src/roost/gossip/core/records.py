@@ -221,6 +221,7 @@ def published_status(status: ModelStatus, in_use: AbstractSet[Replica], slots: i
         is_lone=status.is_lone,
         overdue_s=round(status.overdue_s, 1),
         number=status.number,
+        eviction_rank=status.eviction_rank,
     )
 
 
@@ -234,7 +235,13 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
         if _has_doubled_or_halved(before.overdue_s, after.overdue_s):
             return True
         unmoved = replace(
-            before, ready_in_s=after.ready_in_s, background=after.background, tasks=after.tasks, work=after.work, overdue_s=after.overdue_s
+            before,
+            ready_in_s=after.ready_in_s,
+            background=after.background,
+            tasks=after.tasks,
+            work=after.work,
+            overdue_s=after.overdue_s,
+            eviction_rank=after.eviction_rank,
         )
         return unmoved != after or has_work_changed(before.work, after.work)
     if isinstance(before, ModelTiming) and isinstance(after, ModelTiming):

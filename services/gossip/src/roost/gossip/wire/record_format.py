@@ -123,6 +123,7 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 work=work_to_wire(record.work),
                 lone=record.is_lone,
                 overdue_s=record.overdue_s,
+                eviction_rank=record.eviction_rank,
                 footprint=None if record.footprint is None else footprint_to_wire(record.footprint),
             )
         case WorkerRecord():
@@ -162,6 +163,7 @@ def _residency(data: bytes, name: str) -> ModelStatus:
             protected=message.protected,
             lone=message.lone,
             overdue_s=message.overdue_s,
+            eviction_rank=message.eviction_rank,
             tasks=message.tasks if message.HasField("tasks") else None,
             work=message.work if message.HasField("work") else None,
             footprint=message.footprint if message.HasField("footprint") else None,

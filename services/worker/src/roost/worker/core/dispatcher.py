@@ -291,6 +291,7 @@ class JobDispatcher:
             if preload.is_pinned:
                 self.apply_cache_effects(self.cache.pin(preload.lease, now))
             self.outbox.effects.append(Ready(preload))
+            self.slots.mark_changed(preload.replica)  # it counts as used, so its eviction rank changes
             self.apply_cache_effects(self.cache.release(preload.lease, now))
 
 

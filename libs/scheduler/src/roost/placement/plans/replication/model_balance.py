@@ -108,4 +108,4 @@ def is_stable(candidate: Candidate) -> bool:
     host = candidate.host
     if host.reserved.loads or any(isinstance(name, str) for name in host.state.failing):
         return False
-    return all(each.is_ready or each.size_bytes for each in host.statuses) if len(host.unpinned_pools) > 2 else not host.loading
+    return all(each.is_ready or each.size_bytes for each in host.statuses) if host.has_several_gpus else not host.loading

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from roost.cluster.replica import Replica
-from roost.placement.cost.card_evictions import victims_by_card
 from roost.placement.cost.contention import WORK_UTILIZATION, destroyed_s, load_of
 from roost.placement.cost.memory import Victim
 from roost.placement.cost.neighbours import requests_for, shares_cores
@@ -93,7 +92,7 @@ class WorkBalance:
     def _options(self, loaders: list[Candidate], request: PlacementRequest, now: float) -> Iterator[tuple[Candidate, Sequence[Victim]]]:
         """Yield the models that a replica would replace on each worker, or on each of its GPUs."""
         for candidate in loaders:
-            for victims in victims_by_card(self._eviction, candidate, request.model, self._evictable(candidate, request, now)).values():
+            for victims in self._eviction.victims_by_card(candidate, request.model, self._evictable(candidate, request, now)).values():
                 yield candidate, victims
 
     def _net_s(self, candidate: Candidate, model: str, victims: Sequence[Victim], gain: float, loss: float) -> float:
@@ -152,7 +151,7 @@ class WorkBalance:
         if model in self._places:
             return self._places[model]
         shorter = self._fleet.contexts.of(model).shorter
-        cost_s = self._eviction.eviction_cost_s(holder, model)
+        cost_s = self._eviction.prices.cost_s(holder, model, self._eviction.prices.usage(holder, model))
         members = [each for group in self._fleet.groups_for(model) for each in group.members]
         own = holder.state.models[model].footprint
         places = self._places[model] = set()
@@ -161,11 +160,11 @@ class WorkBalance:
             if is_shorter or model in other.state.failing or (holder.state.pools and not other.state.pools):
                 continue
             is_own = other is holder.host
-            if is_own and (own is None or len(other.unpinned_pools) <= 2):
+            if is_own and (own is None or not other.has_several_gpus):
                 continue
             idle = [each for each in self._eviction.victims(other) if not each.is_protected and each.replica.model != busy_model]
             avoided = own.cards if is_own and own is not None else ()
-            for card, victims in victims_by_card(self._eviction, holder if is_own else other, model, idle, avoided).items():
+            for card, victims in self._eviction.victims_by_card(holder if is_own else other, model, idle, avoided).items():
                 if self._tuning.replacement_margin * math.fsum([each.cost_s for each in victims]) < cost_s:
                     places.add((other.node_id, card))
         return places
@@ -179,5 +178,5 @@ class WorkBalance:
         is_unfair = request.tenant is not None and others <= self.replicas(request.model)
         if is_unfair and load_of(model, self._fleet, self._estimates, now).utilization(others) > WORK_UTILIZATION:
             return False
-        usage = self._eviction.usage(candidate, model)
+        usage = self._eviction.prices.usage(candidate, model)
         return usage.rate * usage.service_s <= self._tuning.spare_utilization * others * candidate.slots_for(model)

@@ -196,7 +196,7 @@ class LateBinding:
         ahead_s = (queue_state.weight + self._costs.demand.rate(model, self._costs.now) * ready_in_s / 2.0) * ready_in_s
         forecast = self._costs.eviction.forecast_for(candidate, model)
         others_s = (
-            cost.eviction_s - forecast.own_s - self._costs.eviction.tasks_delay_s(forecast.holds)
+            cost.eviction_s - forecast.own_s - self._costs.eviction.prices.tasks_delay_s(forecast.holds)
         )  # `_defer_for_turn` waits for those
         return self._tuning.deferral_factor * others_s - ahead_s - self._remote_wait_s(model, queue_state)
 

@@ -124,7 +124,8 @@ class LoadPlacement:
 
     def _eviction_cost_s(self, model: str) -> float:
         holders = self._fleet.ready_on(model)
-        return self._costs.eviction.eviction_cost_s(next(iter(holders.values())), model)
+        prices, holder = self._costs.eviction.prices, next(iter(holders.values()))
+        return prices.cost_s(holder, model, prices.usage(holder, model))
 
     def _fullness(self, candidate: Candidate) -> float:
         return -self._costs.eviction.free_bytes(candidate)

@@ -128,17 +128,10 @@ class MemoryBudget:
 
         Models are taken from `candidates` in order. The memory of models that are already unloading (`closing`) counts as free.
         """
-        free = self._free(closing, share.soon_bytes)
-        if self._limits:
-            eviction = free.eviction_for(wanted, [each.holding for each in candidates])
-            return [] if eviction is None else [candidates[at] for at in eviction.victims]
-        victims, missing = [], wanted.size_bytes - min(free.total, free.host)
-        for each in candidates:
-            if missing <= 0:
-                break
-            missing -= each.size_bytes
-            victims.append(each)
-        return victims
+        eviction = self._free(closing, share.soon_bytes).eviction_for(wanted, [each.holding for each in candidates])
+        if eviction is None:  # in a single pool, every byte that is freed counts towards the load
+            return [] if self._limits else list(candidates)
+        return [candidates[at] for at in eviction.victims]
 
     def victims_that_sleep(self, wanted: Holding, closing: Iterable[Residency], candidates: Sequence[Residency]) -> list[Residency] | None:
         """Like `victims`, but a model that can sleep frees only what it would not keep. Return None if that is never enough."""

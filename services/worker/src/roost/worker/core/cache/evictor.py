@@ -6,6 +6,7 @@ from typing import Final
 
 from roost.cluster.errors import Preempted
 from roost.cluster.memory.pools import Holding
+from roost.cluster.memory.victims import EvictionOrder
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import AgentTasks
@@ -276,13 +277,7 @@ class Evictor:
         begin_sleep(self._budget, victim)
 
     def _victims(self, now: float) -> list[Residency]:
-        """Return the models that may be evicted, in eviction order.
-
-        Idle models come first, then draining models. Sleeping models, models with a minimum replica count and those of unfinished tasks
-        come later. Those with an overdue request come last. The eviction policy breaks ties.
-        A model with only background requests counts as idle, and goes before those that were
-        used lately.
-        """
+        """Return the models that may be evicted, in eviction order. One with only background requests counts as idle."""
         has_priorities = self._table.has_priorities
 
         def is_busy(residency: Residency) -> bool:
@@ -300,16 +295,16 @@ class Evictor:
         is_drain_begun = bool(self._table.draining)  # an agent's next tool call must not undo that choice
         return sorted(
             candidates,
-            key=lambda each: (
-                self.is_blocked(each, now),
-                is_drain_begun and each in held,
-                is_busy(each),
-                not each.is_draining,
-                each.stage is Stage.ASLEEP,
-                keeps(each.replica),
-                each in held,
-                has_priorities and now < each.recent_until,
-                each.is_in_use,
-                rank(each, now),
+            key=lambda each: EvictionOrder(
+                is_blocked=self.is_blocked(each, now),
+                is_spared=is_drain_begun and each in held,
+                is_busy=is_busy(each),
+                is_open=not each.is_draining,
+                is_asleep=each.stage is Stage.ASLEEP,
+                is_kept=keeps(each.replica),
+                has_tasks=each in held,
+                is_recent=has_priorities and now < each.recent_until,
+                is_in_use=each.is_in_use,
+                rank=rank(each, now),
             ),
         )

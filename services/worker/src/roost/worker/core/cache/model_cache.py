@@ -16,7 +16,6 @@ replica. Invariants:
 `ResidencyTable` holds the entries, `LoadStarter` decides which loads start, `ModelSizer` how large they are, and `Evictor` frees memory.
 """
 
-import itertools
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -108,7 +107,7 @@ class ModelCache:
         self._evictor = Evictor(self._table, self._order, keeps, max_sleepers, tasks_of, overdue_after_s)
         self.sizer = None if models is None else ModelSizer(self._table, models, self._evictor.is_protected)
         self._starter = LoadStarter(self._table, self._evictor, self.sizer, aging_s)
-        self._uses = itertools.count(1)
+        self._last_use = 0
 
     def share_fairly(self, fair: FairLoads) -> None:
         """Order loads and limit evictions by tenant from now on. Call this before the first request that has a tenant."""
@@ -239,6 +238,13 @@ class ModelCache:
         """Return whether background work must leave the model in memory."""
         return self._evictor.is_protected(residency, now)
 
+    def eviction_ranks(self, now: float) -> dict[Replica, int]:
+        """Return each replica's place in the eviction policy's order, from 1. Return nothing for LRU, where `last_use` says that."""
+        if isinstance(self._order, LeastRecentlyUsed):
+            return {}
+        ranked = sorted([each for each in self.resident if each.size_bytes], key=lambda each: self._order.rank(each, now))
+        return {each.replica: place for place, each in enumerate(ranked, 1)}
+
     def likely_gpus(self, wanted: Holding, now: float) -> tuple[int, ...]:
         """Return the indexes of the GPUs that a load would probably get."""
         return self._evictor.likely_gpus(wanted, now)
@@ -275,16 +281,21 @@ class ModelCache:
             self._table.has_priorities = True
         if lease.is_use:
             self._order.used(replica.model, size_bytes, now)
-            residency.last_use = next(self._uses)
+            residency.last_use = self._next_use(now)
         may_reorder = result is _JOIN and self._table.has_priorities
         return Acquired(lease, result, self._starter.advance(now) if result is _COLD_START or may_reorder else ())
+
+    def _next_use(self, now: float) -> int:
+        """Return the time in microseconds, but never the same twice. Unlike a count, it compares across one machine's workers."""
+        self._last_use = max(self._last_use + 1, int(now * 1e6))
+        return self._last_use
 
     def take_over(self, fetched: Residency, holding: Holding, now: float) -> tuple[CacheEffect, ...]:
         """Queue a newly downloaded model for loading, if any request still waits for it. `holding` is the memory that the model needs."""
         self._table.changed[fetched.replica] = None
         if fetched.leases:
             fresh = self._table.queue_reload(fetched)
-            fresh.size_bytes, fresh.footprint, fresh.last_use = holding.size_bytes, holding.footprint, next(self._uses)
+            fresh.size_bytes, fresh.footprint, fresh.last_use = holding.size_bytes, holding.footprint, self._next_use(now)
             self._order.used(fresh.model, fresh.size_bytes, now)
             move_leases(list(fetched.leases), fetched, fresh)
             self._table.has_priorities |= any(lease.priority for lease in fresh.leases)
@@ -310,7 +321,7 @@ class ModelCache:
             residency.running -= 1
             lease.is_running = False
         if lease.is_use:
-            residency.last_use = next(self._uses)
+            residency.last_use = self._next_use(now)
             residency.recent_until = now + max(self._protect_s, PROTECT_LOADS * (residency.ready_at - residency.load_started_at))
             if lease.priority >= residency.priority or now > residency.priority_until:
                 residency.priority, residency.priority_until = lease.priority, residency.recent_until

@@ -61,6 +61,7 @@ class Statuses:
         self._snapshot: Mapping[str, ModelStatus] = MappingProxyType({})
         self._changed: dict[str, None] = {}  # the models that differ from the snapshot
         self._in_transition: dict[Replica, Residency] = {}
+        self._ranks: dict[Replica, int] = {}
         self._now = 0.0
         self.recheck_at = math.inf  # when time alone may have changed a status
         self._reports_protection = False
@@ -80,6 +81,8 @@ class Statuses:
         if self._fetching or self._tiers.fetches:
             fetching = [Replica(model) for model in self._tiers.fetches]
             touched, self._fetching = list(dict.fromkeys([*touched, *self._fetching, *fetching])), fetching
+        if (ranks := self._cache.eviction_ranks(now)) != self._ranks:
+            touched, self._ranks = list(dict.fromkeys([*touched, *ranks])), ranks
         absent = [replica for replica in touched if not self._update_model(replica)]
         if absent or self._in_transition or self._cache.has_waiting:
             loading = {status.replica: status for status in self._loading_statuses(now)}
@@ -189,6 +192,7 @@ class Statuses:
             self._is_lone(residency.model, self.requests_of(residency.model) if self._cache.has_replicas else running + queued),
             overdue_s,
             number=replica.number,
+            eviction_rank=self._ranks.get(replica, residency.last_use),
         )
 
     def _is_lone(self, name: str, requests: int) -> bool:
