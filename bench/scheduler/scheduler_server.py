@@ -13,7 +13,7 @@ import random
 import sys
 import time
 from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +24,7 @@ import grpc
 from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry
 
+from roost.cluster.replica import ModelOrReplica
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (
     MAX_OUTCOMES,
@@ -75,7 +76,9 @@ Context = grpc.aio.ServicerContext[object, object]
 MODELS: Final = tuple(f"model-{number:02}" for number in range(20))
 READY_EACH: Final = 3
 SLOTS: Final = 4
-TIMINGS: Final = MappingProxyType({name: ModelTiming(service_time_s=0.05, load_time_s=2.0) for name in MODELS})
+TIMINGS: Mapping[ModelOrReplica, ModelTiming] = MappingProxyType(
+    {name: ModelTiming(service_time_s=0.05, load_time_s=2.0) for name in MODELS}
+)
 TOKENS: Final = 1000  # per response, as in cpp/echo.cc
 REPORT_S: Final = 1.0  # same interval as real workers
 # "mtls" requires a certificate, "roles" a certificate with a role, "tokens" a bearer token

@@ -4,13 +4,12 @@ import asyncio
 import time
 
 import pytest
-from one_call import text_request
 from worker_world import World, generate, world
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.victims import Victims
 from roost.cluster.names import MAX_NAMED_VICTIMS
-from roost.cluster.replica import Replica
+from roost.cluster.replica import Replica, victims_from_wire
 from roost.scheduler.admin.codec import command_to_wire
 from roost.scheduler.admin.commands import Command, LoadModel
 from roost.worker.control.schedulers.commands import CommandHandler
@@ -116,4 +115,4 @@ async def test_the_first_of_two_schedulers_gets_the_free_memory_that_both_saw() 
 @pytest.mark.parametrize("spare", [("",), ("a",) * (MAX_NAMED_VICTIMS + 1)])
 def test_invalid_or_too_many_victim_names_are_rejected_by_field(spare: tuple[str, ...]) -> None:
     with pytest.raises(InvalidField, match="spare_copies"):
-        text_request("a", "one", spare_copies=spare)
+        victims_from_wire(spare, "spare_copies")

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed, RoostError
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.residency import Residency
@@ -38,7 +39,7 @@ class Request:
     decision_id: str = ""
     waited_for_load: bool = False
     can_reroute: bool = True
-    spare_copies: tuple[str, ...] = ()
+    spare_copies: tuple[Replica, ...] = ()
     tenant: Tenant | None = None
     requested_priority: int = 0
     is_background: bool = False

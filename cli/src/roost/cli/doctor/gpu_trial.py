@@ -25,6 +25,7 @@ from roost.cluster.catalogue import default_catalogue_text
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
+from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.routes import COMPLETIONS, LLAMA_COMPLETION
@@ -230,7 +231,7 @@ async def _try_load(model: str, runtime: Runtime, reader: GpuReader | None, repo
     load_s = (await runtime.load(model, is_pinned=True)).elapsed_s  # pinned, or `idle_unload_s` could end it early
     texts, ids = await _generate(model, runtime)
     report(f"  loaded in {load_s:.1f} s, generated {len(texts)} tokens")
-    residency = runtime.core.cache.get(model)
+    residency = runtime.core.cache.get(Replica(model))
     server: object = residency and runtime.host.model_of(residency)
     is_from_spare = isinstance(server, MayUseSpare) and bool(server.spare_use)
     load = TrialLoad(load_s, len(texts), text="".join(texts), is_from_spare=is_from_spare, token_ids=ids)

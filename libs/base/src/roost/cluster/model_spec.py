@@ -16,11 +16,11 @@ from roost.cluster.models.auto_size import AutoSize
 from roost.cluster.models.hub_pin import HubPin
 from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
-from roost.cluster.models.replica_names import MAX_REPLICATED_NAME, replica_name
 from roost.cluster.models.request_settings import NO_SETTINGS, ModelVariant, RequestSettings
 from roost.cluster.models.single_servers import is_single_server
 from roost.cluster.names import check_aliases, check_model_name
 from roost.cluster.redaction import without_secrets
+from roost.cluster.replica import MAX_REPLICATED_NAME, Replica
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
 from roost.cluster.worker_state import CatalogueModel
 
@@ -351,9 +351,9 @@ class ModelSpec:
         return int(self.options.get("port", 0)) if self.engine == COMMAND else 0
 
     @property
-    def replica_name(self) -> str:
-        """The key of its server in the worker's tables."""
-        return replica_name(self.name, self.replica)
+    def as_replica(self) -> Replica:
+        """The replica that these settings are for."""
+        return Replica(self.name, self.replica)
 
     @property
     def can_replicate(self) -> bool:

@@ -101,11 +101,3 @@ def _worth_comparing(name: str, known: list[str]) -> Iterator[str]:
         if alike:
             yield from alike
             return
-
-
-def check_victims(names: Sequence[str], field: str) -> None:
-    """Validate a list of names of models to evict first. Raises InvalidField."""
-    if len(names) > MAX_NAMED_VICTIMS:
-        raise InvalidField(field, f"names {len(names)} models; at most {MAX_NAMED_VICTIMS} are allowed")
-    for name in names:
-        check_model_name(str(name), field)

@@ -313,8 +313,8 @@ class WorkerModels:
             logs=logs,
             on_context=self._set_server_context,
             on_memory=self._measured,
-            on_download=lambda spec, seconds: self.runtime.host.discount_download(spec.replica_name, seconds),
-            allowed_bytes=lambda spec: (self._recipes.running.get(spec.replica_name) or self._recipes[spec.name]).allowed_bytes,
+            on_download=lambda spec, seconds: self.runtime.host.discount_download(spec.as_replica, seconds),
+            allowed_bytes=lambda spec: (self._recipes.running.get(spec.as_replica) or self._recipes[spec.name]).allowed_bytes,
             weights_bytes=lambda spec: self._load_times.weights_bytes(spec),  # noqa: PLW0108 - it is built from the engines
             weight_files=lambda spec: self._fetcher.weight_files(spec),  # noqa: PLW0108 - likewise
             uses_spare=settings.vllm_spare,
@@ -378,13 +378,13 @@ class WorkerModels:
             return
         before = self._recipes[spec.name].spec.memory_bytes
         if self._sizes.record(spec, use):
-            self.runtime.host.shed_memory(spec.replica_name)
-        self._recipes.refresh(spec.replica_name)
+            self.runtime.host.shed_memory(spec.as_replica)
+        self._recipes.refresh(spec.as_replica)
         if (size_bytes := self._recipes[spec.name].spec.memory_bytes) != before:
             log.info("model_measured", model=spec.name, size_bytes=size_bytes)
 
     def _set_server_context(self, spec: ModelSpec, tokens: int) -> None:
-        if (residency := self._driver.core.cache.get(spec.replica_name)) is not None:
+        if (residency := self._driver.core.cache.get(spec.as_replica)) is not None:
             self.runtime.host.corrections.listed(residency, tokens)
         if self._recipes.catalogue.set_server_context(spec, tokens):
             self._driver.catalogue_changed()

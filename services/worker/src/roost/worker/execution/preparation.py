@@ -9,6 +9,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, text_of_prompt
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.model_spec import may_have_http_server
+from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.relay.routes import CHAT
 from roost.service.telemetry.logs import get_logger
@@ -145,7 +146,7 @@ class ModelPreparation:
         if self._core.cache.find_any(spec.name) is CacheResult.COLD_START and not self._core.is_draining:
             self.recipes.check_files(spec.name)
             for sleeper in [each for each in self._core.cache.replicas(spec.name) if each.stage is Stage.ASLEEP]:
-                if (cause := self.restart_cause(sleeper.name)) is not None:
+                if (cause := self.restart_cause(sleeper.replica)) is not None:
                     self._host.mark_lost(sleeper, cause.detail, "changed")
             if (refusal := self._host.devices.refusal(spec.name)) is not None:
                 raise refusal
@@ -165,12 +166,12 @@ class ModelPreparation:
             self._on_preflight_failure(error)
             raise
 
-    def restart_cause(self, name: str) -> Cause | None:
+    def restart_cause(self, replica: Replica) -> Cause | None:
         """Return why a model in memory must restart, given its files as they are now."""
-        self.recipes.check_files(name)
-        if self._host.weights.is_outdated(name) and self._core.cache.find(name) is CacheResult.HIT:
+        self.recipes.check_files(replica)
+        if self._host.weights.is_outdated(replica) and self._core.cache.find(replica) is CacheResult.HIT:
             return OTHER_WEIGHTS
-        return self.recipes.restart_cause(name)
+        return self.recipes.restart_cause(replica)
 
     def _on_preflight_failure(self, error: ModelLoadFailed) -> None:
         self._core.failures.load_failed(error.name, error)

@@ -83,7 +83,7 @@ class GpuLoads:
         if wanted.gpus != len(cards) or (
             any(map(gt, wanted.gpu_sizes, held.gpu_sizes, strict=False)) and not residency.is_retry
         ):  # a new recipe
-            raise WrongMemoryEstimate(self._recipes[spec.replica_name].holding, is_retry=residency.is_retry)
+            raise WrongMemoryEstimate(self._recipes[spec.as_replica].holding, is_retry=residency.is_retry)
         spec = self.on_cards(spec, cards, is_retry=residency.is_retry)
         if not cards:
             if spec.footprint not in (None, NO_FILE_YET):
@@ -95,8 +95,8 @@ class GpuLoads:
         if not residency.is_retry and any(
             map(lt, self._monitor.capacities(cards), capacities, strict=False)
         ):  # another program has just taken memory
-            self._recipes.refresh(spec.replica_name)
-            raise WrongMemoryEstimate(self._recipes[spec.replica_name].holding, is_retry=False)
+            self._recipes.refresh(spec.as_replica)
+            raise WrongMemoryEstimate(self._recipes[spec.as_replica].holding, is_retry=False)
         free_bytes = min(self._monitor.free_bytes(cards)) - self._space.context_bytes
         setup = with_share(spec, spec.gpu_setup or GpuSetup(), free_bytes, is_whole=recipe.takes_whole_gpus)
         return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
@@ -110,8 +110,8 @@ class GpuLoads:
         self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], load: Callable[[ModelSpec], Awaitable[LoadedModel]]
     ) -> LoadedModel:
         self._set_started(spec)
-        file = self._recipes[spec.replica_name].facts.file
-        first_line = output.count if (output := self._logs.get(spec.replica_name)) else 0
+        file = self._recipes[spec.as_replica].facts.file
+        first_line = output.count if (output := self._logs.get(spec.as_replica)) else 0
         usage = ModelGpuUsage(cards, (spec.footprint or NO_FILE_YET).gpu_sizes, partial(self._measured, spec))
         model = None
         try:
@@ -128,26 +128,26 @@ class GpuLoads:
                 await self._monitor.wait_released(usage)
             await self._monitor.sample()
             if isinstance(error, SizesExceedLimits):
-                self._recipes.set_gpu_history(spec.replica_name, replace(self._recipes[spec.replica_name].facts.gpu, started=None))
+                self._recipes.set_gpu_history(spec.as_replica, replace(self._recipes[spec.as_replica].facts.gpu, started=None))
             elif spec.auto_size is not None and spec.auto_size.size_bytes:  # it falls back to whole GPUs
                 raise
-            elif isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error.why, spec.replica_name, first_line):
+            elif isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error.why, spec.as_replica, first_line):
                 raise self._after_out_of_memory(residency, spec, cards, error) from error
             raise
         names = [self._monitor.reader.cards[gpu].name for gpu in cards]
         setup = spec.gpu_setup or GpuSetup()
         layers = setup.layers if file is None else min(setup.layers, file.header.get_int("block_count") + 1)  # with the output layer
         split = {"layers": layers, "expert_tensors_in_ram": len(setup.host_experts)} if setup.layers else {}
-        log.info("model_on_gpus", **log_fields(spec.replica_name), gpus=names, **split)
+        log.info("model_on_gpus", **log_fields(spec.as_replica), gpus=names, **split)
         return model
 
     def _measured(self, started: ModelSpec, peaks: tuple[int, ...], is_complete: bool) -> None:  # noqa: FBT001
-        history = self._recipes[started.replica_name].facts.gpu
-        self._recipes.set_gpu_history(started.replica_name, after_measurement(history, started, peaks, is_complete=is_complete))
+        history = self._recipes[started.as_replica].facts.gpu
+        self._recipes.set_gpu_history(started.as_replica, after_measurement(history, started, peaks, is_complete=is_complete))
 
     def _set_started(self, spec: ModelSpec) -> None:
-        if self._recipes.describes_running(spec.replica_name):
-            self._recipes.set_gpu_history(spec.replica_name, after_start(self._recipes[spec.replica_name].facts.gpu, spec))
+        if self._recipes.describes_running(spec.as_replica):
+            self._recipes.set_gpu_history(spec.as_replica, after_start(self._recipes[spec.as_replica].facts.gpu, spec))
 
     def _is_out_of_memory(self, why: str, replica: Replica, first_line: int) -> bool:
         """Return whether a server ran out of GPU memory, judging by its error `why`, and by its log if that goes beyond `first_line`."""
@@ -162,7 +162,7 @@ class GpuLoads:
         GPUs, gives ModelLoadFailed.
         """
         free_bytes, names = self._record_out_of_memory(spec, cards, was_retry=residency.is_retry)
-        intended = self._recipes[spec.replica_name].spec
+        intended = self._recipes[spec.as_replica].spec
         footprint, space = intended.footprint, self._space
         if residency.is_retry or footprint is None or footprint.gpu_bytes > space.capacity_of(footprint.gpus):
             fix = "raise its `size` or `gpus`, or lower its context length or n_gpu_layers"
@@ -175,7 +175,7 @@ class GpuLoads:
     def _record_out_of_memory(self, spec: ModelSpec, cards: tuple[int, ...], *, was_retry: bool) -> tuple[int, str]:
         """Correct the recipe of a model whose server has ended. Return the least free memory on its GPUs, and their names."""
         free_bytes, names = self._monitor.free_bytes(cards), ", ".join(self._monitor.reader.cards[gpu].name for gpu in cards)
-        self._recipes.set_gpu_history(spec.replica_name, after_out_of_memory(self._recipes[spec.replica_name].facts.gpu, spec, free_bytes))
+        self._recipes.set_gpu_history(spec.as_replica, after_out_of_memory(self._recipes[spec.as_replica].facts.gpu, spec, free_bytes))
         log.warning("gpu_out_of_memory", model=spec.name, gpus=names, free_bytes=min(free_bytes), was_retry=was_retry)
         return min(free_bytes), names
 

@@ -289,7 +289,7 @@ class ModelRecipes:
 
     def set_size_report(self, started: ModelRecipe, report: SizeReport, *, has_loaded: bool) -> None:
         """Record what llama.cpp has reported for a load that was `started` with this recipe, unless the model has changed since."""
-        replica = started.spec.replica_name
+        replica = started.spec.as_replica
         recipe = self._wanted[replica]
         if recipe.facts.file is not None and self.restart_cause(replica) is None:
             reported = after_report(recipe.facts.file, started.spec, report, has_loaded=has_loaded)

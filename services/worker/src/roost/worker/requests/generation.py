@@ -7,9 +7,9 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.conversations import describe
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES, MAX_WAITED_S, OVERDUE_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
-from roost.cluster.models.replica_names import MAX_REPLICAS_PER_WORKER
-from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims, check_worker_name
+from roost.cluster.names import check_model_name, check_priority, check_request_id, check_worker_name
 from roost.cluster.prefix import NO_HASHES, PromptHashes, check_hashes
+from roost.cluster.replica import MAX_REPLICAS_PER_WORKER, Replica
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
@@ -95,7 +95,7 @@ class GenerationRequest:
     generation_id: bytes = b""
     attempt: int = 0
     resume_policy: ResumePolicy = ResumePolicy.FAST
-    spare_copies: tuple[str, ...] = ()
+    spare_copies: tuple[Replica, ...] = ()
     cache_peer: str = ""
     replica: int = 0
     starts_replica: bool = False
@@ -127,7 +127,6 @@ class GenerationRequest:
             raise InvalidField("time_left_s", f"must be 0 (no deadline) to {MAX_WAITED_S:g} (got {self.time_left_s})")
         _check_attempt(self)
         _check_replica(self.replica)
-        check_victims(self.spare_copies, "spare_copies")
         if self.cache_peer:
             check_worker_name(self.cache_peer, "cache_peer")
         check_hashes(*self.hashes)

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.prefix import NO_HASHES, PromptHashes, TextBytes
+from roost.cluster.replica import victims_from_wire
 from roost.cluster.worker_state import CacheResult
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.v1 import messages_pb2, worker_pb2
@@ -86,7 +87,7 @@ def _with_envelope(
         waited_s=wire.waited_s,
         time_left_s=wire.time_left_s,
         waited_for_load=wire.waited_for_load,
-        spare_copies=tuple(wire.spare_copies[:]),
+        spare_copies=victims_from_wire(wire.spare_copies, "spare_copies") if wire.spare_copies else (),
         cache_peer=wire.cache_peer,
         replica=wire.replica,
         starts_replica=wire.starts_replica,

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from roost.cluster.errors import ModelInUse, NoCapacity, RoostError
 from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
 from roost.cluster.names import BACKGROUND
-from roost.cluster.replica import Replica, as_replica, from_wire_name
+from roost.cluster.replica import Replica
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
@@ -401,7 +401,6 @@ class ModelCache:
 
     def evictable_of(self, replicas: tuple[Replica, ...]) -> tuple[Replica, ...]:
         """Filter `replicas` to the models that are safe to evict: those that are idle and have no configured minimum replica count."""
-        replicas = tuple([as_replica(from_wire_name(each)) if isinstance(each, str) else each for each in replicas])
         return tuple([replica for replica in self.idle_of(replicas) if not self._keeps(replica)])
 
     def load_failed(self, residency: Residency, error: RoostError, now: float) -> tuple[CacheEffect, ...]:

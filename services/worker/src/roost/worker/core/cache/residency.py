@@ -86,10 +86,6 @@ class Residency:
     priority_until: float = 0.0
 
     @property
-    def name(self) -> Replica:
-        return self.replica
-
-    @property
     def model(self) -> str:
         return self.replica.model
 

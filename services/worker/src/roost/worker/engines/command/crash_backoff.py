@@ -28,23 +28,23 @@ class CrashBackoff:
 
     def crashed(self, spec: ModelSpec, why: str, now: float, *, ran_s: float = 0.0) -> None:
         """Record a failed start, or a crash `ran_s` seconds after the server became ready."""
-        before = self._crashes.pop(spec.replica_name, None)
+        before = self._crashes.pop(spec.as_replica, None)
         count = 1 if before is None or before.settings != _start_of(spec) or ran_s >= STABLE_S else before.count + 1
         delay_s = 0.0 if count == 1 else min(MAX_DELAY_S, FIRST_DELAY_S * 2 ** min(count - 2, 16))
-        self._crashes[spec.replica_name] = _Crashes(_start_of(spec), count, now + delay_s, why)
+        self._crashes[spec.as_replica] = _Crashes(_start_of(spec), count, now + delay_s, why)
         if len(self._crashes) > MAX_MODELS:
             del self._crashes[next(iter(self._crashes))]
 
     def stopped(self, spec: ModelSpec) -> None:
         """Reset the model's crash backoff, because its server was stopped normally."""
-        self._crashes.pop(spec.replica_name, None)
+        self._crashes.pop(spec.as_replica, None)
 
     def clear(self) -> None:
         self._crashes.clear()
 
     def why_delayed(self, spec: ModelSpec, now: float) -> str:
         """Return why the model's server must not be started yet, or ""."""
-        crashes = self._crashes.get(spec.replica_name)
+        crashes = self._crashes.get(spec.as_replica)
         if crashes is None or crashes.settings != _start_of(spec) or now >= crashes.retry_at:
             return ""
         return f"{crashes.count} failures in a row, next start in {crashes.retry_at - now:.0f} s: {crashes.why}"

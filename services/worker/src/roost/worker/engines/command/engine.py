@@ -175,9 +175,7 @@ class CommandEngine:
             slots = None
             if folder is not None and header is not None:
                 calls = SlotCalls(spec.name, folder, client, server.root_url, watch, lend_through_proc if sys.platform == "linux" else None)
-                slots = ServerSlots(
-                    spec.replica_name, self._context.conversations, calls, _slot_layout(spec, header, listed.context_tokens)
-                )
+                slots = ServerSlots(spec.as_replica, self._context.conversations, calls, _slot_layout(spec, header, listed.context_tokens))
                 port_lock.callback(slots.close)
                 slots_fingerprint = await self._with_build(spec, slots_fingerprint, calls, ready)
             endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None

@@ -152,7 +152,7 @@ class ServerStarter:
             clock.discount(clock.elapsed_s)
 
     def _has_wrong_settings(self, spec: ModelSpec) -> bool:
-        output = self._context.logs.get(spec.replica_name)
+        output = self._context.logs.get(spec.as_replica)
         return output is not None and any(map(_WRONG_SETTINGS.search, output.of_last_run()))
 
     def _launch(self, spec: ModelSpec, line: CommandLine) -> Launch:
@@ -174,7 +174,7 @@ class ServerStarter:
         if self.spares is not None and VllmSpeedup.SPARE in speedups and (spare := await self.spares.take(without_key(launch))) is None:
             clock.discount(clock.elapsed_s)
         origin = "" if spare is None else _origin_of(spare.use_by(began_at))
-        output = self._context.logs.begin_run(spec.replica_name, request.line.command[0] + origin)
+        output = self._context.logs.begin_run(spec.as_replica, request.line.command[0] + origin)
         if spare is None:
             ready = ReadyServer(launch.start((*arguments, *connector), output, request.held, launcher=request.launcher))
         else:

@@ -178,7 +178,7 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
         if "pooling" not in self._spec.options:
             lend = partial(self._process.lend_file, Path(get_str(ready, "borrowed_path")))
             calls = SlotCalls(self._spec.name, folder, self._client, server.root_url, watch, lend)
-            self._slots = ServerSlots(self._spec.replica_name, self._store, calls, _slot_layout(self._spec, header, draft_token_bytes))
+            self._slots = ServerSlots(self._spec.as_replica, self._store, calls, _slot_layout(self._spec, header, draft_token_bytes))
         cache_fingerprint = f"{fingerprint};speculative={MTP}" if mtp_tokens_of(self._spec) else fingerprint
         slots = None if self._slots is None else AdapterSlots(self._slots, cache_fingerprint, server.fields)
         self._upstream = OpenAIModel(self._spec, server, self._client, fingerprint, can_chat=can_chat, slots=slots, pool=pool, watch=watch)

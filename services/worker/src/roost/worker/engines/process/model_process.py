@@ -98,7 +98,7 @@ class ModelProcess:
         path = get_str(command, "path")
         is_open = False
         try:
-            log = self._logs.begin_run(self._spec.replica_name, self._spec.engine)
+            log = self._logs.begin_run(self._spec.as_replica, self._spec.engine)
             self._child = await self._launcher.start(self._spec)
             self._child.report_to(self._on_message, self.mark_lost, log.write)
             self._child.send(command)
