@@ -26,13 +26,13 @@ from time import perf_counter_ns
 from rich.console import Console
 from rich.table import Table
 
+from roost.cluster.decision import Decision
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.placement.decision import Decision
 from roost.placement.placer import Placer
 from roost.placement.registry import DEFAULT_POLICY, policy_names
-from roost.placement.request import PlacementRequest
 
 SIZES = (10, 100, 1_000, 10_000)
 MODELS = 200

@@ -26,14 +26,14 @@ from bench_decisions import CATALOGUE, MAX_UNCONFIRMED, MODELS, NAMES, Cluster, 
 from rich.console import Console
 from rich.table import Table
 
+from roost.cluster.decision import Decision
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.inputs import Reported
-from roost.placement.request import PlacementRequest
 from roost.scheduler.recorder import recording
 from roost.scheduler.shell import DeciderShell
 

@@ -20,13 +20,13 @@ from pathlib import Path
 from time import perf_counter_ns
 from typing import Final
 
+from roost.cluster.decision import Decision
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.placement.decision import Decision
 from roost.placement.placer import Placer
-from roost.placement.request import PlacementRequest
 
 GPUS: Final = 1_000
 PER_WORKER: Final = 8

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from recorded_events import BEGINNING, EVENTS
 
+from roost.cluster.decision import Action
 from roost.cluster.worker_state import CacheResult, GpuSource, Liveness, ModelPhase
-from roost.placement.decision import Action
 from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.writer import RecordingWriter
 

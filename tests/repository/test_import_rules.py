@@ -90,3 +90,19 @@ def test_the_simulator_imports_only_pure_packages(graph: grimp.ImportGraph) -> N
         if there.startswith("roost.") and not there.startswith(("roost.sim", *pure)) and there not in BESIDE_CORES
     }
     assert not impure
+
+
+def test_the_libraries_import_no_library_but_the_base(graph: grimp.ImportGraph) -> None:
+    library_of = {f"roost.{each.name}": each.relative_to(ROOT).parts[1] for each in ROOT.glob("libs/*/src/roost/*")}
+    upward = [
+        f"{module} imports {imported}"
+        for module in sorted(graph.modules)
+        if (own := library_of.get(_package_of(module))) is not None
+        for imported in graph.find_modules_directly_imported_by(module)
+        if imported.startswith("roost.") and library_of.get(_package_of(imported)) not in ("base", own)
+    ]
+    assert not upward
+
+
+def _package_of(module: str) -> str:
+    return ".".join(module.split(".")[:2])

@@ -8,6 +8,7 @@ from steered_engine import catalogue_of
 
 from roost.cluster.conversations import describe
 from roost.cluster.prefix import hash_prompt
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import Liveness
 from roost.gossip.core.publishing import Publisher
@@ -18,9 +19,7 @@ from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.inputs import Reported
-from roost.placement.queueing.fairness import Tenant
 from roost.placement.recording.journal import Journal
-from roost.placement.request import PlacementRequest
 from roost.service.codec.decisions import request_from_wire, request_to_wire
 from roost.service.codec.report_deltas import ReportReader, delta_to_wire
 from roost.worker.core.reporting.reports import ReportBuilder

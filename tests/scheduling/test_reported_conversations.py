@@ -9,6 +9,7 @@ from core_player import Request
 from roost.cluster.conversations import NO_CONVERSATIONS, describe
 from roost.cluster.prefix import hash_prompt
 from roost.cluster.replica import Replica
+from roost.cluster.request import LastWorker
 from roost.cluster.worker_state import Liveness
 from roost.flow.known_workers import LastWorkers
 from roost.placement.inputs import Forgotten, LivenessUpdate
@@ -16,7 +17,6 @@ from roost.placement.recording.events import RecordingHeader
 from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.replay import verify
 from roost.placement.recording.writer import RecordingWriter
-from roost.placement.request import LastWorker
 from tests.scheduling.reporting_cluster import Cluster, Worker, text
 
 

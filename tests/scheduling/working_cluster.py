@@ -11,12 +11,12 @@ from roost.cluster.conversations import describe
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.prefix import TOKEN_BYTES, hash_prompt
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.effects import LoadEffect
 from roost.placement.inputs import Reported
-from roost.placement.request import PlacementRequest
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore
 

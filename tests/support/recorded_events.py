@@ -3,8 +3,10 @@
 After a rename in the product, rename it here too. Never rewrite the fixture.
 """
 
+from roost.cluster.decision import Action, Decision, Move
 from roost.cluster.models.known_models import SharedCatalogue
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.tracking.worker_entry import ViewSnapshot, WorkerEntry
 from roost.cluster.worker_state import (
     CacheCounters,
@@ -24,12 +26,10 @@ from roost.placement.config import SchedulerConfig
 from roost.placement.cost.demand import DemandSnapshot
 from roost.placement.cost.estimates import LearnedSnapshot
 from roost.placement.decider import DeciderSnapshot
-from roost.placement.decision import Action, Decision, Move
 from roost.placement.placer import PlacerSnapshot
-from roost.placement.queueing.fairness import SharesSnapshot, Tenant
+from roost.placement.queueing.fairness import SharesSnapshot
 from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
 from roost.placement.recording import events
-from roost.placement.request import PlacementRequest
 from roost.placement.state.failures import ModelBackoff
 from roost.placement.state.reservations import Reservation
 

@@ -7,7 +7,7 @@ from rich.console import Console
 
 from roost.cli.subcommands.explain import describe_decision, price_table
 from roost.client.explain import explained_from_wire
-from roost.placement.decision import Cost
+from roost.cluster.decision import Cost
 from roost.v1 import messages_pb2, scheduler_pb2
 
 

@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from roost.cli.app import build_app
 from roost.cli.recordings import explain_from, recording_files
 from roost.cluster.errors import InvalidField
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
 from roost.placement.config import SchedulerConfig
@@ -19,7 +20,6 @@ from roost.placement.inputs import Reported
 from roost.placement.recording.events import Event, RecordingHeader
 from roost.placement.recording.journal import Journal
 from roost.placement.recording.writer import RecordingWriter
-from roost.placement.request import PlacementRequest
 
 CATALOGUE = (CatalogueModel("llama-7b", "simulated", 13), CatalogueModel("phi-2", "simulated", 5))
 

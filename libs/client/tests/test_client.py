@@ -23,6 +23,7 @@ from roost.client import (
     PlannedStep,
 )
 from roost.cluster.chat import Chat, ChatMessage
+from roost.cluster.decision import Action
 from roost.cluster.errors import (
     DeadlineImpossible,
     EngineFailed,
@@ -40,7 +41,6 @@ from roost.flow.effects import Pause
 from roost.flow.stream_events import Accepted, Completed, Exactness, FinishReason, Phase, Progress, Resumed, ResumePolicy, Timings, Usage
 from roost.gateway.router.messages import Scheduled
 from roost.gateway.text_client import GenerateOptions, TextClient, Token
-from roost.placement.decision import Action
 from roost.v1 import coordinator_pb2, worker_pb2
 
 

@@ -6,17 +6,17 @@ import pytest
 from gpu_reports import GB, gpu_worker
 from prometheus_client import CollectorRegistry, generate_latest
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import UnknownModel, WorkerSuperseded, WorkerUnreachable
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import ResultEffect
 from roost.placement.inputs import Reported, StreamLost, TimePassed
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 
 GOLDEN = """\
 # TYPE roost_decisions_total counter

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from roost.cluster.models.replica_bounds import ReplicaBounds
-from roost.placement.queueing.fairness import Tenant
+from roost.cluster.request import Tenant
 from roost.sim import Ask, Simulation
 from roost.sim.workers.models import equal_models
 

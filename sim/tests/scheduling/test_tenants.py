@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from roost.placement.queueing.fairness import Tenant
+from roost.cluster.request import Tenant
 from roost.sim.planes.report_links import Reports
 from roost.sim.run import Run
 from roost.sim.simulation import Simulation

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from roost.placement.decision import Decision
-from roost.placement.request import PlacementRequest
+from roost.cluster.decision import Decision
+from roost.cluster.request import PlacementRequest
 from roost.sim import Simulation, poisson
 from roost.sim.planes.gossip import SimGossipPlane
 from roost.sim.planes.oracles import DEMAND, LOADS, REPORTS, RESERVATIONS, SHARED_KINDS

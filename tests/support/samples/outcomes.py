@@ -3,11 +3,11 @@
 import hashlib
 import random
 
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
-from roost.placement.request import PlacementRequest
 from roost.placement.state.fleet import Fleet
 from roost.sim import Reports, Simulation, exponential, poisson, zipf
 

@@ -1,8 +1,8 @@
 """The workers that clients call directly while no scheduler is reachable."""
 
+from roost.cluster.decision import Action, Decision
 from roost.cluster.worker_state import CacheResult
 from roost.flow.known_workers import STALE_AFTER, KnownWorkers
-from roost.placement.decision import Action, Decision
 
 
 def decided(worker_id: str) -> Decision:

@@ -6,9 +6,9 @@ import placement_cases
 import pytest
 from placement_cases import GB, Case, timings, worker
 
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.autoscaling import PEAK_FOR_S, WorkersWanted
-from roost.placement.request import PlacementRequest
 
 TRAFFIC_S = 120.0
 

@@ -11,12 +11,13 @@ from hypothesis import strategies as st
 from placement_cases import MODELS, Case, timings, worker
 from recorded_histories import History
 
+from roost.cluster.decision import Cost, Decision
 from roost.cluster.errors import InvalidField, NoCapacity
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import SETTLE_S, ClusterView
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Cost, Decision
 from roost.placement.effects import ResultEffect
 from roost.placement.inputs import Reported, ReportTimeoutCheck
 from roost.placement.plans.plan import PlannedLoad
@@ -24,7 +25,6 @@ from roost.placement.plans.replication.controller import ReplicaController
 from roost.placement.policies.policy import Deferral
 from roost.placement.queueing.dispatcher import RETRY_S
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 from roost.placement.state.reservations import LOAD_COMMAND_TIMEOUT_S
 
 HISTORIES = sorted((Path(__file__).parent / "histories").glob("*.txt"))

@@ -9,6 +9,7 @@ import pytest
 from roost.cluster.catalogue import CatalogueError, parse_catalogue
 from roost.cluster.errors import NoWorkers
 from roost.cluster.models.groups import GROUP, ModelGroup
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import MIN_READY_IN_S, CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig
@@ -19,7 +20,6 @@ from roost.placement.queueing.model_queue import Ticket
 from roost.placement.recording.catalogue_json import catalogue_from_json, catalogue_to_json
 from roost.placement.recording.request_json import request_from_json, request_to_json
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
 
 GB = 10**9

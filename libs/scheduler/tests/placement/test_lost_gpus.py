@@ -8,6 +8,7 @@ from placement_cases import GB, worker
 
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.memory.pools import Footprint, MemoryPool
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelFailure
 from roost.placement.config import SchedulerConfig
@@ -16,7 +17,6 @@ from roost.placement.effects import ResultEffect
 from roost.placement.inputs import Reported
 from roost.placement.load_targets import LoadRequest, load_targets
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 
 PROBLEM = "gpu0: failed to initialize CUDA: unknown error"
 ON_CPU = CatalogueModel("m", "llama-server", 5 * GB)

@@ -3,9 +3,9 @@
 import pytest
 from placement_cases import GB, MODELS, Case, idle_workers, timings, worker
 
+from roost.cluster.decision import Action
 from roost.cluster.errors import DeadlineImpossible, ModelTooLarge, NoWorkers, UnknownModel
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome
-from roost.placement.decision import Action
 
 
 def case_of(*workers: object, policy: str = "weighted-score") -> Case:

@@ -5,16 +5,16 @@ import random
 import pytest
 from placement_cases import MODELS, UNEQUAL, Case, idle_workers, timings, worker
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import DeadlineImpossible, ModelTooLarge, NoWorkers, UnknownModel
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.inputs import Reported
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 
 
 class RepeatableRandom(random.Random):

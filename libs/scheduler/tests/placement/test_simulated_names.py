@@ -7,6 +7,7 @@ from placement_cases import GB, worker
 
 from roost.cluster.errors import NoWorkers, UnknownModel
 from roost.cluster.models.builtin_models import builtin_catalogue
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.config import SchedulerConfig
@@ -15,7 +16,6 @@ from roost.placement.effects import ResultEffect
 from roost.placement.inputs import Forgotten, Reported
 from roost.placement.load_targets import LoadRequest, load_targets
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 
 NAME = "mistral-7b"
 BUILT_IN = tuple(builtin_catalogue().catalogue_models(0.0))

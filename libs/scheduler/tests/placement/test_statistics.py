@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from roost.cluster.decision import Action
 from roost.cluster.worker_state import CacheCounters, CacheResult, DecisionOutcome
-from roost.placement.decision import Action
 from roost.placement.statistics import RECENT_DECISIONS, PlacementStatistics
 
 

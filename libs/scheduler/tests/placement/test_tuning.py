@@ -10,17 +10,17 @@ import pytest
 from placement_cases import MODELS, worker
 from recorded_events import BEGINNING
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import InvalidField
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.placement import tuning as tuning_package
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.inputs import Reported
 from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.writer import RecordingWriter
-from roost.placement.request import PlacementRequest
 from roost.placement.tuning.rules import RULES
 from roost.placement.tuning.values import Tuning, tuning_with
 

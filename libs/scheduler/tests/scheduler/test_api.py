@@ -9,16 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from roost.cluster.decision import Action, Decision, Move
 from roost.cluster.errors import RoostError
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Action, Decision, Move
 from roost.placement.explain.records import DecisionRecords
-from roost.placement.queueing.fairness import Tenant
-from roost.placement.request import PlacementRequest
 from roost.scheduler.api import SchedulerApi
 from roost.scheduler.codec import MAX_MESSAGE_REUSES, ScheduleStreamCodec
 from roost.scheduler.shell import DeciderShell

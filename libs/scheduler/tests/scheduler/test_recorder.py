@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import structlog
 
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
 from roost.placement.config import SchedulerConfig
@@ -20,7 +21,6 @@ from roost.placement.inputs import Reported
 from roost.placement.recording.journal import Journal
 from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.replay import Verified, verify
-from roost.placement.request import PlacementRequest
 from roost.scheduler.recorder import Recorder, StartJournal, new_seeded_rng, recording
 from roost.scheduler.shell import DeciderShell
 from roost.service.process.startup import CannotStart

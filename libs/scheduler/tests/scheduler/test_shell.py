@@ -7,16 +7,16 @@ from collections.abc import Sequence
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, NoWorkers, RoostError, ServerStopping
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import CommandEffect, Effect, ResultEffect
 from roost.placement.inputs import Reported, SchedulerInput, Stopping
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 from roost.scheduler.observers import Observer
 from roost.scheduler.shell import DeciderShell
 

@@ -6,7 +6,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import NoWorkers
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelFailure, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.gossip.core.local_view import ARRIVAL_S, LocalView, sidecar_scheduler_config
@@ -17,10 +19,8 @@ from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import ResultEffect
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 
 
 @dataclass

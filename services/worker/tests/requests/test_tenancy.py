@@ -6,7 +6,7 @@ import math
 import pytest
 
 from roost.cluster.errors import InvalidField
-from roost.placement.queueing.fairness import Tenant
+from roost.cluster.request import Tenant
 from roost.service.auth.callers import Caller, caller, certified_caller
 from roost.service.auth.ownership import owner_of
 from roost.service.auth.roles import Role

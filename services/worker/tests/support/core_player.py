@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.replica import Replica
+from roost.cluster.request import Tenant
 from roost.cluster.worker_state import ModelStatus
-from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.effects import Close, Effect, Grant, Ready, Reject, ReportChange, StartLoad
 from roost.worker.core.jobs import Holder

@@ -6,7 +6,7 @@ A row is completed once, when its request ends.
 from array import array
 from collections.abc import Iterator, Sequence
 
-from roost.placement.decision import Action
+from roost.cluster.decision import Action
 from roost.sim.records import RESULTS, RequestRecord
 
 ACTIONS = ("", *(action.name for action in Action))

@@ -13,7 +13,7 @@ from roost.cli.output.table import TextTable
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.recordings import ComparedFile, ReplayedFile, compare_file, read_config, recording_files, replay_file
 from roost.cli.runner import Json, print_json, print_stderr, run
-from roost.placement.decision import Decision
+from roost.cluster.decision import Decision
 from roost.placement.recording.compare import Compared, PolicySummary, by_model, summary
 from roost.placement.recording.events import Answer
 from roost.placement.recording.replay import Difference, Verified

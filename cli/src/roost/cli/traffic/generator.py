@@ -12,11 +12,11 @@ from typing import Protocol
 
 from roost.client.results import ClusterState
 from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.rng import Rng
 from roost.cluster.tracking.worker_entry import fits, unpinned_memory
 from roost.cluster.worker_state import CacheResult, Liveness
 from roost.flow.stream_events import Completed
 from roost.gateway.text_client import Token
-from roost.placement.rng import Rng
 
 MAX_SAMPLES = 100_000  # TTFT samples kept; later ones are dropped
 

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.rng import Rng
 from roost.cluster.values import value
 from roost.flow.stream_events import ResumePolicy
-from roost.placement.rng import Rng
 from roost.relay.stream_rules import Mobility
 
 MAX_ATTEMPTS: Final = 4

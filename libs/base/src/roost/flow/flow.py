@@ -19,6 +19,8 @@ from typing import Final
 
 from roost.cluster.errors import EngineFailed, HandedOver, NoCapacity, NoWorkers, Preempted, RoostError
 from roost.cluster.limits import MAX_WAITED_S
+from roost.cluster.request import background_timeout
+from roost.cluster.rng import Rng
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunEstimate
 from roost.flow.attempt import Attempt, Transcript
 from roost.flow.config import DEAD_SILENCE_S, MAX_FETCH_S, MAX_RESUMES, MIN_SILENCE_S, RESUME_WAIT_S, FlowConfig, SilenceLimit
@@ -29,8 +31,6 @@ from roost.flow.schedulers import SchedulerPool, SchedulerRound
 from roost.flow.stream_events import Accepted, Completed, Phase, Progress, Resumed, ResumePolicy, Started
 from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
 from roost.flow.worker_failures import FailureKind, WorkerFailures
-from roost.placement.rejections import background_timeout
-from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
 
 MIN_TIMEOUT_S: Final = 0.001  # no call gets a zero timeout

@@ -18,8 +18,8 @@ from roost.cluster.errors import (
     UnknownModel,
     WorkerDraining,
 )
+from roost.cluster.request import MAX_EXCLUDED
 from roost.flow.errors import Failure, NoWorkerTookIt
-from roost.placement.request import MAX_EXCLUDED
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import TRANSLATED_PATHS
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from roost.cluster.errors import NotAllowed, TenantLimit
-from roost.placement.queueing.fairness import Shares, Tenant
+from roost.cluster.request import PlacementRequest, Tenant
+from roost.placement.queueing.fairness import Shares
 from roost.placement.queueing.model_queue import ModelQueue, Ticket
-from roost.placement.request import PlacementRequest
 from roost.service.auth.callers import Caller, caller
 from roost.service.auth.roles import Role
 from roost.service.auth.tenants import TenantLimits, Tenants

@@ -8,8 +8,10 @@ from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from roost.cluster.decision import Action, Decision, Move
 from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import MAX_BLOCKS
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (
     MAX_DURATION_S,
@@ -25,10 +27,7 @@ from roost.cluster.worker_state import (
     ModelTiming,
     WorkerState,
 )
-from roost.placement.decision import Action, Decision, Move
 from roost.placement.placer import Placer
-from roost.placement.queueing.fairness import Tenant
-from roost.placement.request import PlacementRequest
 from roost.scheduler.state_codec import SchedulerState, cluster_state_to_wire
 from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
 from roost.service.codec.decisions import decision_from_wire, decision_to_wire, request_from_wire, request_to_wire

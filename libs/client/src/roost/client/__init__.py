@@ -15,10 +15,10 @@ from roost.client.results import (
     WorkerOutcome,
     WorkerSnapshot,
 )
+from roost.cluster.decision import Action
 from roost.cluster.memory.pool_use import PoolUse
 from roost.cluster.models.tier_use import TierUse
 from roost.cluster.models.tiers import StorageTier, StoredModel
-from roost.placement.decision import Action
 from roost.service.errors import RemoteError
 
 __all__ = [

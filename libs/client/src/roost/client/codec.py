@@ -14,9 +14,9 @@ from roost.client.results import (
     WorkerOutcome,
     WorkerSnapshot,
 )
+from roost.cluster.decision import Action, Move
 from roost.cluster.values import attributes, copy_as
 from roost.cluster.worker_state import MODEL_FLAGS, CatalogueModel, Liveness
-from roost.placement.decision import Action, Move
 from roost.service.codec.catalogue import group_from_wire
 from roost.service.codec.decisions import ACTION_OF
 from roost.service.codec.workers import LIVENESSES, state_from_wire

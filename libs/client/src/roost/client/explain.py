@@ -4,10 +4,10 @@ from dataclasses import dataclass
 
 from roost.client.codec import decision_from_wire, skipped_worker_from_wire
 from roost.client.results import Decision, PassedOverWorker
+from roost.cluster.decision import Cost
 from roost.cluster.memory.pool_use import measured_utilization
 from roost.cluster.values import copy_as
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, PromptCacheUse
-from roost.placement.decision import Cost
 from roost.service.codec.workers import CACHE_RESULT_OF, GPU_SOURCE_OF, PHASE_OF, cache_use_from_wire
 from roost.v1 import scheduler_pb2
 

@@ -4,10 +4,10 @@ import enum
 from dataclasses import dataclass, replace
 from typing import Self
 
+from roost.cluster.decision import Action, Move
 from roost.cluster.memory.pool_use import PoolUse, measured_utilization, pool_uses
 from roost.cluster.models.tier_use import TierUse, tier_uses
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
-from roost.placement.decision import Action, Move
 
 
 class Plane(enum.Enum):

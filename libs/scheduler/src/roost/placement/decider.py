@@ -28,6 +28,7 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
+from roost.cluster.decision import Action, Decision
 from roost.cluster.errors import (
     DeadlineImpossible,
     LoadWillBeRetried,
@@ -39,13 +40,14 @@ from roost.cluster.errors import (
     ServerStopping,
 )
 from roost.cluster.models.groups import ModelGroup
+from roost.cluster.request import PlacementRequest, background_timeout
+from roost.cluster.rng import Rng
 from roost.cluster.tracking.worker_entry import ViewSnapshot, has_restarted
 from roost.cluster.tracking.worker_memory import has_gained_memory
 from roost.cluster.view import ClusterView, LivenessChange, WorkerEntry
 from roost.cluster.worker_state import Liveness, WorkerState
 from roost.placement import inputs
 from roost.placement.config import SchedulerConfig
-from roost.placement.decision import Action, Decision
 from roost.placement.effects import Effect, LivenessEffect, ResultEffect, WorkerChangedEffect
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.groups import RECHECK_S, GroupRouter
@@ -56,9 +58,6 @@ from roost.placement.queueing.dispatcher import OUTAGE_S, RETRY_S, Dispatcher
 from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
 from roost.placement.queueing.rerouting import Rerouter
 from roost.placement.registry import MakePolicy
-from roost.placement.rejections import background_timeout
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.hidden_workers import HiddenWorkers
 
 _LIVE = Liveness.LIVE

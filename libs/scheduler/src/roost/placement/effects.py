@@ -3,10 +3,10 @@
 import enum
 from typing import NamedTuple
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.replica import ModelOrReplica
-from roost.placement.decision import Decision
 from roost.placement.queueing.model_queue import Ticket
 
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from roost.cluster.errors import NoWorkers
 from roost.cluster.model_spec import is_external
 from roost.cluster.models.groups import MAX_MEMBERS, ModelGroup, members_of
+from roost.cluster.request import GroupChoice, PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import MIN_READY_IN_S
 from roost.placement.cost.turns import TURN_RULE
@@ -20,7 +21,6 @@ from roost.placement.planning import Planner
 from roost.placement.policies.policy import Choice, Deferral, QueueState
 from roost.placement.queueing.dispatcher import Dispatcher
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import GroupChoice, PlacementRequest
 from roost.placement.state.failures import exclude_skipped
 
 RECHECK_S: Final = 0.5  # between checks of a queued request's other models: about one report interval

@@ -9,8 +9,11 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from typing import NamedTuple
 
+from roost.cluster.decision import Action, Decision
 from roost.cluster.errors import RoostError
 from roost.cluster.replica import Replica
+from roost.cluster.request import LastWorker, PlacementRequest
+from roost.cluster.rng import Rng
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome
 from roost.placement.cost.context_fit import too_short_workers
@@ -18,7 +21,6 @@ from roost.placement.cost.costs import CostModel
 from roost.placement.cost.demand import Demand
 from roost.placement.cost.estimates import LearnedSnapshot
 from roost.placement.cost.eviction import EvictionCosts
-from roost.placement.decision import Action, Decision
 from roost.placement.explain.reasons import background_state, reason, with_cached, with_rules
 from roost.placement.explain.records import Considered, DecisionRecords, capture_considered
 from roost.placement.forecast.forecaster import Forecaster
@@ -28,8 +30,6 @@ from roost.placement.queueing.deadlines import check_worker_wait
 from roost.placement.queueing.fairness import EMPTY_SHARES, Shares, SharesSnapshot
 from roost.placement.registry import DEFAULT_POLICY, MakePolicy, policy_factory
 from roost.placement.rejections import check_may_be_loaded, rejection_for
-from roost.placement.request import LastWorker, PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.failures import Backoffs, SkippedWorker, exclude_skipped
 from roost.placement.state.reservations import Reservation, ReservedWork

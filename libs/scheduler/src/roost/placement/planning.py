@@ -6,9 +6,10 @@ Invariant: each load command is recorded in the scheduler's state before the nex
 import math
 from collections.abc import Callable, Collection
 
+from roost.cluster.decision import Decision
 from roost.cluster.memory.victims import Victims
+from roost.cluster.request import PlacementRequest
 from roost.placement.config import SchedulerConfig
-from roost.placement.decision import Decision
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect
 from roost.placement.placer import Placer
 from roost.placement.plans.background import BackgroundPlanner, owner_of
@@ -16,7 +17,6 @@ from roost.placement.plans.plan import Plan, PlannedLoad
 from roost.placement.plans.registry import SHARED_PLANS, background_plans, enabled_plans
 from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.queueing.overdue import OverdueWork
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import exclude_skipped
 

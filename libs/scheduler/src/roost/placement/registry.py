@@ -8,10 +8,10 @@ from types import MappingProxyType
 from typing import cast
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.rng import Rng
 from roost.placement import policies
 from roost.placement.cost.costs import CostModel
 from roost.placement.policies.policy import Policy
-from roost.placement.rng import Rng
 from roost.placement.state.fleet import Fleet
 
 MakePolicy = Callable[[Fleet, Rng, CostModel], Policy]

@@ -3,17 +3,16 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, ModelNotOffered, ModelTooLarge, NoCapacity, NoWorkers
+from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, ModelNotOffered, ModelTooLarge, NoWorkers
 from roost.cluster.gpu_status import GPU_LOST, lost_gpu_error
 from roost.cluster.reach import REMEDY
+from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.worker_memory import holding_of, too_large_for
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import Liveness, WorkerState
-from roost.placement.request import PlacementRequest
 from roost.placement.state.failures import SkippedWorker, earliest_retry_s
 from roost.placement.state.fleet import Fleet
 
-BACKGROUND_RETRY_S: Final = 10.0
 MAX_NAMED_PINS: Final = 12
 MIN_RETRY_S: Final = 0.1  # minimum retry hint, used while another request is probing the worker
 
@@ -27,11 +26,6 @@ class WorkersStarting(NoWorkers):
 
 class NeedsOperator(NoWorkers):
     """Every worker that could hold the model has pinned too much, or reports but cannot be called. Only an operator can change that."""
-
-
-def background_timeout(waited_s: float) -> NoCapacity:
-    """Build the error for a background request that has reached its wait limit."""
-    return NoCapacity(f"other requests left no capacity for this background request within {waited_s:.0f} s", BACKGROUND_RETRY_S)
 
 
 def rejection_for(

@@ -6,8 +6,8 @@ rejects is uncounted. Invariant: `hits + cold_starts + joins == total_requests`.
 A sidecar does not see the results of all its decisions, so it copies its local worker's counters instead.
 """
 
+from roost.cluster.decision import Action
 from roost.cluster.worker_state import CacheCounters, CacheResult, DecisionOutcome
-from roost.placement.decision import Action
 
 RECENT_DECISIONS = 131_072  # 13 s at 10,000 decisions/s; results that arrive later are ignored
 MAX_DIGITS = 18  # of a decision's number

@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import InvalidField
-from roost.placement.decision import Decision
+from roost.cluster.request import PlacementRequest
 from roost.placement.explain.records import DecisionRecord
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 from roost.scheduler.shell import DeciderShell
 from roost.scheduler.sidecars import Sidecars
 from roost.scheduler.state_codec import SchedulerState, find_records

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Final
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import InvalidField, RoostError
-from roost.placement.decision import Decision
 from roost.scheduler.shell import QueuePosition
 from roost.scheduler.sidecars import Sidecars
 from roost.scheduler.spans import ScheduleSpans

@@ -5,15 +5,14 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
+from roost.cluster.decision import Action, Decision
 from roost.cluster.errors import NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.tracking.worker_entry import WorkerEntry
-from roost.placement.decision import Action, Decision
 from roost.placement.effects import Effect, ResultEffect
 from roost.placement.inputs import SchedulerInput
-from roost.placement.queueing.fairness import Tenant
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 from roost.scheduler.observers import Observer
 from roost.service.auth.tenants import OTHERS
 from roost.service.telemetry.labels import BoundedLabels

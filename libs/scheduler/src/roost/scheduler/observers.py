@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from typing import Protocol
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
-from roost.placement.decision import Decision
+from roost.cluster.request import PlacementRequest
 from roost.placement.effects import Effect
 from roost.placement.inputs import SchedulerInput
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 
 
 class Observer(Protocol):

@@ -9,16 +9,16 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, cast
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError, UnknownModel
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import CommandEffect, Effect, ResultEffect
 from roost.placement.inputs import SchedulerInput
 from roost.placement.placer import Placer
 from roost.placement.plans.background import BackgroundPlanner
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 from roost.scheduler.observers import Observer, overridden_methods
 from roost.scheduler.watchers import ChangeNotifier
 

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.request import PlacementRequest
 from roost.cluster.values import value
-from roost.placement.decision import Decision
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 from roost.scheduler.shell import DeciderShell, QueuePosition
 from roost.scheduler.sidecars import Sidecars
 from roost.service.rpc.streams import Continuation

@@ -5,17 +5,17 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case, running
 
+from roost.cluster.decision import Move
 from roost.cluster.errors import ModelTooLarge, NoWorkers
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
+from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.worker_memory import has_gained_memory
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.placement.decision import Move
 from roost.placement.load_targets import LoadRequest, load_targets
 from roost.placement.plans.defragment import Defragment
 from roost.placement.plans.migration import Migration
 from roost.placement.plans.plan import PlannedMigration
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 
 every_policy = pytest.mark.parametrize("policy", policy_names())
 SERVICE_S, LOAD_S = 30.0, 1.0

@@ -5,17 +5,17 @@ from dataclasses import replace
 
 import pytest
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import ModelTooLarge, NoWorkers
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import AgentTasks, CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.autoscaling import WorkersWanted
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import LoadEffect
 from roost.placement.inputs import Reported, TimePassed
 from roost.placement.load_targets import LoadRequest, load_targets
-from roost.placement.request import PlacementRequest
 
 RAM, LOAD_S = 65, 5.0
 SIZES = {"huge": 90, "large": 55, "a": 40, "b": 40, "x": 20, "y": 20}

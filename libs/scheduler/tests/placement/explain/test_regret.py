@@ -3,10 +3,10 @@
 import pytest
 from placement_cases import UNEQUAL, Case, timings, worker
 
-from roost.placement.decision import Decision
+from roost.cluster.decision import Decision
+from roost.cluster.request import PlacementRequest
 from roost.placement.explain.regret import regret_s
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 
 REQUEST = PlacementRequest("r", "llama-7b")
 

@@ -5,12 +5,12 @@ import math
 import pytest
 from placement_cases import GB, MODELS, Case, timings, worker
 
+from roost.cluster.decision import Cost
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, WorkerState
-from roost.placement.decision import Cost
 from roost.placement.plans.plan import PlannedLoad
 from roost.placement.plans.replication.controller import RECHECK_S, ReplicaController
 from roost.placement.policies.policy import Choice, Deferral
-from roost.placement.request import PlacementRequest
 from roost.placement.tuning.values import DEFAULT_TUNING
 
 LOAD_S = 0.4

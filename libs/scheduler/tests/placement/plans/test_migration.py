@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case
 
+from roost.cluster.decision import Action, Decision, Move
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.placement.decision import Action, Decision, Move
 from roost.placement.plans.migration import Migration
-from roost.placement.request import PlacementRequest
 from roost.placement.tuning.values import DEFAULT_TUNING
 
 SERVICE_S, LOAD_S = 30.0, 1.0

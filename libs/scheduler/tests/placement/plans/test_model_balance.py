@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case, worker
 
+from roost.cluster.decision import Cost
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, ModelTiming, WorkerState
-from roost.placement.decision import Cost
 from roost.placement.plans.replication.controller import ReplicaController
 from roost.placement.policies.policy import Deferral
-from roost.placement.request import PlacementRequest
 
 CATALOGUE = tuple(CatalogueModel(name, "simulated", 5 * GB) for name in "abcd")
 UNEVEN = {"a": 7, "b": 5, "c": 2, "d": 3}  # requests a second

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, MODELS, Case, timings, worker
 
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.placement.config import SchedulerConfig
@@ -17,7 +18,6 @@ from roost.placement.inputs import Reported, TimePassed
 from roost.placement.plans.background import owner_of
 from roost.placement.plans.plan import PlannedAction, PlannedLoad, PlannedMigration
 from roost.placement.plans.prewarm import Prewarm, Release
-from roost.placement.request import PlacementRequest
 from roost.placement.tuning.values import DEFAULT_TUNING
 
 PERIOD_S, ROUNDS = 60.0, 12

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case
 
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.plans.plan import PlannedAction, PlannedMigration
 from roost.placement.plans.rebalance import Rebalance
 from roost.placement.plans.scale_in import ScaleIn
-from roost.placement.request import PlacementRequest
 
 NOW, TRAFFIC_S = 120.0, 120.0
 MODELS = tuple(CatalogueModel(name, "simulated", GB) for name in "ab")

@@ -6,18 +6,18 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, MODELS, timings, worker
 
+from roost.cluster.decision import Decision
 from roost.cluster.memory.victims import Victims
 from roost.cluster.models.known_models import KnownModels
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import Effect, LoadEffect, MigrateEffect
 from roost.placement.inputs import Reported, TimePassed
 from roost.placement.recording.catalogue_json import catalogue_from_json, catalogue_to_json
-from roost.placement.request import PlacementRequest
 
 LOADS = timings(llama_7b=(10.0, 0.1), phi_2=(10.0, 0.1))
 

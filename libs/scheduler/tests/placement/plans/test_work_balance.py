@@ -6,11 +6,10 @@ import pytest
 from placement_cases import GB, Case, worker
 
 from roost.cluster.prefix import hash_prompt
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import CatalogueModel, ModelTiming
 from roost.placement.plans.replication.work_balance import WorkBalance
-from roost.placement.queueing.fairness import Tenant
-from roost.placement.request import PlacementRequest
 
 CATALOGUE = tuple(CatalogueModel(name, "simulated", 5 * GB) for name in "ab")
 TYPICAL = TypicalRequest(20, 10_000, 10_000, 100)  # a prefill of 1 s

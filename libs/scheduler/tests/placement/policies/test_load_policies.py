@@ -3,7 +3,7 @@
 import pytest
 from placement_cases import Case, idle_workers, worker
 
-from roost.placement.decision import Action
+from roost.cluster.decision import Action
 
 
 @pytest.mark.parametrize("policy", ["least-loaded", "power-of-two"])

@@ -11,18 +11,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from placement_cases import MODELS, worker
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import BLOCK_BYTES, MAX_BLOCKS, MAX_HASHED_BYTES, TOKEN_BYTES, block_ends, hash_prompt, hash_session
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.inputs import Reported
-from roost.placement.queueing.fairness import Tenant
 from roost.placement.recording.request_json import request_from_json, request_to_json
 from roost.placement.recording.state_json import state_from_json, state_to_json
-from roost.placement.request import PlacementRequest
 from roost.placement.state.prefixes import MAX_HOLDERS, PrefixIndex, Visit
 from roost.service.codec.decisions import decision_from_wire, decision_to_wire, request_from_wire, request_to_wire
 from roost.v1 import scheduler_pb2

@@ -11,10 +11,10 @@ from placement_cases import UNEQUAL, Case, idle_workers, timings, worker
 
 import roost.placement.state.candidate as candidate_module
 from roost.cluster.errors import DeadlineImpossible
+from roost.cluster.request import PlacementRequest
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Choice, QueueState
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
 STATE_FOLDER = Path(candidate_module.__file__).parent

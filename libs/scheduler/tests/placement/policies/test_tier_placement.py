@@ -6,18 +6,18 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB
 
+from roost.cluster.decision import Action
 from roost.cluster.errors import NoWorkers
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Action
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.inputs import Reported
 from roost.placement.load_targets import LoadRequest, load_targets
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 
 SIZE, LOAD_S, WAKE_S, SLEEP_S = 10 * GB, 60.0, 2.0, 10.0
 BASES = tuple(CatalogueModel(name, "simulated", SIZE, load_time_s=LOAD_S, download_bytes=SIZE) for name in ("a", "b", "c"))

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from placement_cases import Case, idle_workers, worker
 
+from roost.cluster.decision import Action
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
-from roost.placement.decision import Action
 
 SERVE, COLD_START = Action.SERVE, Action.COLD_START
 

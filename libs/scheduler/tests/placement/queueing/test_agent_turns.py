@@ -6,14 +6,14 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB
 
+from roost.cluster.decision import Decision
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import AgentTasks, CatalogueModel, ModelPhase, ModelStatus, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import ReadAheadEffect, ResultEffect
 from roost.placement.inputs import Reported
-from roost.placement.request import PlacementRequest
 
 LOAD_S, TURN_S = 10.0, 40.0
 CATALOGUE = tuple(CatalogueModel(name, "simulated", GB, load_time_s=LOAD_S) for name in "abcd")

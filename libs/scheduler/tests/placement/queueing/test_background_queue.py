@@ -7,6 +7,7 @@ import pytest
 
 from roost.cluster.errors import ModelLoadFailed, NoWorkers, UnknownModel
 from roost.cluster.models.groups import ModelGroup
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import RESTART_S, ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelFailure, ModelPhase, ModelStatus, WorkerState
 from roost.placement import inputs
@@ -14,9 +15,7 @@ from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.effects import ResultEffect
 from roost.placement.queueing.dispatcher import OUTAGE_S
-from roost.placement.queueing.fairness import Tenant
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 
 MODELS = (
     *(CatalogueModel(name, "simulated", 100) for name in ("chat", "local", "other")),

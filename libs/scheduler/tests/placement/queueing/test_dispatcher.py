@@ -10,13 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from placement_cases import GB, Case, timings, worker
 
+from roost.cluster.decision import Action, Decision
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, RoostError
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
 from roost.placement.cost.eviction import LOAD_START_TIMEOUT_S
-from roost.placement.decision import Action, Decision
 from roost.placement.queueing.dispatcher import RETRY_S, Dispatcher
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 from roost.placement.tuning.values import DEFAULT_TUNING
 
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 1.0))

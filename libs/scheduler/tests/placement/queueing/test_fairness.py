@@ -7,18 +7,18 @@ from collections.abc import Iterable
 import pytest
 from placement_cases import GB, MODELS, Case, timings, worker
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError, TenantLimit
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import ResultEffect
 from roost.placement.inputs import Reported
 from roost.placement.queueing.dispatcher import Dispatcher
-from roost.placement.queueing.fairness import Shares, Tenant
+from roost.placement.queueing.fairness import Shares
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 1.0))
 RESEARCH, SHOP = Tenant("research", 3.0), Tenant("shop", 1.0)

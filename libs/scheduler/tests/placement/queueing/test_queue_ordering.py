@@ -3,8 +3,8 @@
 import pytest
 from placement_cases import Case, timings, worker
 
+from roost.cluster.request import PlacementRequest
 from roost.placement.queueing.dispatcher import AGING_S, Dispatcher
-from roost.placement.request import PlacementRequest
 
 
 @pytest.mark.parametrize(

@@ -5,17 +5,17 @@ import random
 import pytest
 from placement_cases import GB, MODELS, timings, worker
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import NoCapacity, NoWorkers
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus
 from roost.placement.config import LONGEST_WAIT_S, SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import LoadEffect, ResultEffect
 from roost.placement.inputs import Reported
 from roost.placement.queueing.dispatcher import OUTAGE_S
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 
 LONG = timings(llama_7b=(600.0, 60.0), phi_2=(1.0, 60.0))
 

@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from placement_cases import worker
 from recorded_histories import CATALOGUE, History, entries_of
 
+from roost.cluster.decision import Action, Decision
 from roost.cluster.errors import InvalidField
-from roost.placement.decision import Action, Decision
+from roost.cluster.request import Tenant
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.inputs import Reported
-from roost.placement.queueing.fairness import Tenant
 from roost.placement.recording import format1
 from roost.placement.recording.compare import by_model, compare, summary
 from roost.placement.recording.events import RecordedEvent, RecordedRejection, RecordedRequest, RecordedTimer, RecordingHeader

@@ -9,18 +9,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from placement_cases import Case, worker
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, NoWorkers
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelFailure, WorkerState
 from roost.placement import inputs
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import ResultEffect
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 from roost.placement.state.failures import HALF_OPEN_AFTER, JITTER, LONGEST_BACKOFF_S, FailureTracker, backoff_s, strikes
 
 MODEL = "llama-7b"

@@ -3,12 +3,12 @@
 import pytest
 from placement_cases import GB, MODELS, Case, worker
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import ModelTooLarge, NoWorkers
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
-from roost.placement.decision import Decision
 from roost.placement.queueing.dispatcher import RELOAD_S, UNPIN_S, Dispatcher
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 
 every_policy = pytest.mark.parametrize("policy", policy_names())
 

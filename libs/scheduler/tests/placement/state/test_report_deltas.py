@@ -7,14 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
+from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
-from roost.placement.decision import Decision
 from roost.placement.placer import Placer
 from roost.placement.registry import policy_names
-from roost.placement.request import PlacementRequest
 
 MODELS = tuple("abcdefghijkl")
 MEASURED = {

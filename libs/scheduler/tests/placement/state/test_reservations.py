@@ -5,9 +5,9 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
+from roost.cluster.decision import Action
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus
-from roost.placement.decision import Action
 from roost.placement.state.reservations import LOAD_COMMAND_TIMEOUT_S, Reservation, Reservations
 from roost.placement.statistics import PlacementStatistics
 

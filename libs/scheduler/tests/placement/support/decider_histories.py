@@ -15,7 +15,9 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (
     CacheResult,
@@ -30,10 +32,8 @@ from roost.cluster.worker_state import (
 from roost.placement import inputs
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import Effect, LoadEffect, MigrateEffect, RerouteEffect, ResultEffect
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 
 GB = 1_000_000_000
 MODELS = tuple(CatalogueModel(name, "simulated", 10 * GB) for name in "abc")

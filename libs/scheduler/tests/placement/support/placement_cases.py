@@ -4,11 +4,11 @@ import random
 from collections import Counter
 from collections.abc import Iterable
 
+from roost.cluster.decision import Decision
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.placement.decision import Decision
 from roost.placement.placer import Placer
-from roost.placement.request import PlacementRequest
 
 GB = 1_000_000_000
 MODELS = (CatalogueModel("llama-7b", "simulated", 13 * GB), CatalogueModel("phi-2", "simulated", 5 * GB))

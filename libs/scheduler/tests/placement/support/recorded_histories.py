@@ -6,9 +6,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (
     CacheCounters,
@@ -24,7 +26,6 @@ from roost.cluster.worker_state import (
 )
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import Effect, ResultEffect
 from roost.placement.inputs import (
     CatalogueChanged,
@@ -40,14 +41,12 @@ from roost.placement.inputs import (
     StreamLost,
     TimePassed,
 )
-from roost.placement.queueing.fairness import Tenant
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.recording import format1
 from roost.placement.recording.events import Event, RecordingHeader
 from roost.placement.recording.journal import Journal
 from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.writer import RecordingWriter
-from roost.placement.request import PlacementRequest
 
 GB = 1_000_000_000
 CATALOGUE = tuple(CatalogueModel(f"model-{number}", "simulated", (2 + number % 5) * GB) for number in range(12))

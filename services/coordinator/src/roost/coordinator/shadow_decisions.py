@@ -11,11 +11,11 @@ from typing import Final
 
 import grpc
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
+from roost.cluster.request import PlacementRequest
 from roost.coordinator.metrics import CoordinatorMetrics
-from roost.placement.decision import Decision
 from roost.placement.explain.regret import regret_s
-from roost.placement.request import PlacementRequest
 from roost.scheduler.shell import DeciderShell
 from roost.scheduler.sidecars import Sidecars
 from roost.service.codec.decisions import request_to_wire

@@ -7,8 +7,8 @@ from typing import Final
 
 from roost.client import ClusterUnreachable, RoostClient
 from roost.cluster.errors import InvalidField, NoWorkers, RoostError
+from roost.cluster.request import MAX_EXCLUDED
 from roost.cluster.worker_state import Liveness
-from roost.placement.request import MAX_EXCLUDED
 
 ADDRESS_TTL_S: Final = 1.0  # address cache lifetime, and so the longest delay before a new worker gets requests
 _NO_ADDRESS: Final = "no eligible worker advertises an HTTP address: start workers with --http-address"

@@ -14,6 +14,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry
 
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.console.pages import console
 from roost.gossip.admin import SidecarAdmin
@@ -42,7 +43,6 @@ from roost.placement.decider import Decider
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.inputs import CatalogueChanged
 from roost.placement.plans.registry import parse_plans
-from roost.placement.request import PlacementRequest
 from roost.scheduler.admin.dispatch import CommandDispatcher
 from roost.scheduler.admin.operations import Operations
 from roost.scheduler.admin.streams import CommandIds

@@ -23,7 +23,7 @@ import grpc
 import structlog
 
 from roost.cluster.errors import RoostError, WorkerUnreachable
-from roost.placement.request import PlacementRequest
+from roost.cluster.request import PlacementRequest
 from roost.service.codec.decisions import decision_from_wire, request_to_wire
 from roost.service.errors import from_rpc_error
 from roost.service.process.startup import CannotStart

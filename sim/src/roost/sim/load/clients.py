@@ -8,8 +8,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from roost.cluster.decision import Action, Decision
 from roost.cluster.errors import HandedOver, NoCapacity, RoostError
 from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, TextBytes, block_ends
+from roost.cluster.request import LastWorker, PlacementRequest, Tenant
+from roost.cluster.rng import Rng
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.cluster.worker_state import CacheResult
 from roost.flow.config import BACKGROUND_WAIT_S, MAX_ATTEMPTS, SILENCE_S, FlowConfig
@@ -21,10 +24,6 @@ from roost.flow.known_workers import KnownWorkers, LastWorkers
 from roost.flow.schedulers import SchedulerPool
 from roost.flow.stream_events import Completed, FinishReason, Timings, Usage
 from roost.flow.worker_failures import FailureKind, failure_kind_of
-from roost.placement.decision import Action, Decision
-from roost.placement.queueing.fairness import Tenant
-from roost.placement.request import LastWorker, PlacementRequest
-from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest

@@ -2,9 +2,9 @@
 
 from typing import Protocol
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
-from roost.placement.decision import Decision
-from roost.placement.request import PlacementRequest
+from roost.cluster.request import PlacementRequest
 from roost.sim.load.request import SimRequest
 
 

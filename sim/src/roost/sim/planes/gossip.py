@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from roost.cluster.replica import model_of
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.flow.config import REACH_TIMEOUT_S
@@ -19,7 +20,6 @@ from roost.gossip.protocol.events import Event, MemberChanged
 from roost.placement.decider import Decider
 from roost.placement.effects import CommandEffect, LoadEffect
 from roost.placement.inputs import TimePassed
-from roost.placement.request import PlacementRequest
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.planes.base import SchedulerClient, SchedulerEndpoint

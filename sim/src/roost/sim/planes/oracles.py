@@ -9,11 +9,11 @@
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
+from roost.cluster.decision import Action, Decision
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import Liveness, WorkerState
 from roost.gossip.core.local_view import ARRIVAL_S, EventSink
-from roost.placement.decision import Action, Decision
 from roost.placement.inputs import Gossiped, RemoteDemand, SchedulerInput
-from roost.placement.request import PlacementRequest
 from roost.placement.state.reservations import Reservation
 from roost.sim.event_queue import EventQueue
 from roost.sim.planes.scheduler import SimScheduler

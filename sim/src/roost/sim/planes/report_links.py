@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
+from roost.cluster.rng import Rng
 from roost.cluster.worker_state import WorkerState
-from roost.placement.rng import Rng
 from roost.sim.event_queue import EventQueue
 from roost.sim.workers.worker import SimWorker
 from roost.worker.core.reporting.outcomes import Outcomes

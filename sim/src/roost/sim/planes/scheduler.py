@@ -3,13 +3,13 @@
 import math
 from collections.abc import Callable
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
+from roost.cluster.request import PlacementRequest
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import CommandEffect, Effect, ResultEffect, WorkerChangedEffect
 from roost.placement.inputs import SchedulerInput
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.planes.base import SchedulerClient

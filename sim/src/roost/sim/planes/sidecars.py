@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol
 
+from roost.cluster.rng import Rng
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
 from roost.gossip.core.local_view import ARRIVAL_S, LocalView
 from roost.gossip.core.publishing import DEMAND_EVERY_S, MIN_DEMAND_PER_S, Changes, ModelsInUse, Publisher
@@ -18,7 +19,6 @@ from roost.gossip.protocol.config import StateParameters
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
 from roost.placement.inputs import Gossiped, LivenessUpdate, RemoteDemand, Reported
-from roost.placement.rng import Rng
 from roost.sim.event_queue import EventQueue
 from roost.sim.planes.gossip_network import GossipNetwork
 from roost.sim.planes.oracles import Oracles

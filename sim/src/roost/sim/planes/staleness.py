@@ -11,7 +11,7 @@ The model leaves out correlation between receivers' delays, and the bandwidth bu
 import math
 from collections.abc import Sequence
 
-from roost.placement.rng import Rng
+from roost.cluster.rng import Rng
 
 SHARES = (0.0, 0.05, 0.25, 0.5, 0.75, 0.95, 1.0)
 PROPAGATION_S: dict[int, tuple[float, ...]] = {

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.decision import Action
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, Preempted, RoostError
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.replica import ModelOrReplica, Replica, model_of
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, ModelFailure, WorkerState
-from roost.placement.decision import Action
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, RerouteEffect
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest

@@ -28,10 +28,9 @@ from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
 from roost.cluster.models.toml_lines import TomlLines
 from roost.cluster.names import PRIORITIES
 from roost.cluster.quantities import means_no_limit, parse_count, parse_number, parse_switch
+from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.cluster.values import Table
-from roost.placement.queueing.fairness import Tenant
-from roost.placement.request import PlacementRequest
 from roost.service.auth.callers import caller
 from roost.service.auth.roles import Role
 from roost.service.config_reload import ReloadedFile

@@ -13,11 +13,11 @@ import math
 from typing import Final
 
 from roost.cluster.conversations import ConversationMatch
+from roost.cluster.decision import CachedPrompt
 from roost.cluster.prefix import COPY_SHARE, MIN_COPY_S, NO_TEXT, TextBytes, TokenSize
 from roost.cluster.replica import worker_of
 from roost.cluster.work import ServerSpeeds
 from roost.cluster.worker_state import ModelTiming, WorkerState
-from roost.placement.decision import CachedPrompt
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.prefixes import PrefixMatch
 

@@ -13,8 +13,8 @@ from typing import Final
 
 from roost.cluster.prefix import TokenSize
 from roost.cluster.replica import worker_of
+from roost.cluster.request import PlacementRequest
 from roost.placement.cost.prospects import Prospects
-from roost.placement.request import PlacementRequest
 from roost.placement.state.fleet import Fleet
 
 SPARSE_TEXT: Final = TokenSize(8.0)  # twice as many bytes a token as English

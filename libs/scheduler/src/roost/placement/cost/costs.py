@@ -3,6 +3,8 @@
 import math
 from dataclasses import replace
 
+from roost.cluster.decision import Cost
+from roost.cluster.request import PlacementRequest
 from roost.placement.cost import work
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.demand import Demand
@@ -10,8 +12,6 @@ from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.cost.memory import EvictionForecast
 from roost.placement.cost.prospects import Prospects
 from roost.placement.cost.queueing_theory import mean_queue
-from roost.placement.decision import Cost
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate, Estimate, Group
 from roost.placement.state.fleet import Fleet
 

@@ -19,6 +19,7 @@ from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import GGUF_ENGINES, is_external
 from roost.cluster.models.tiers import EXTERNAL, WAKE_BYTES_PER_S, StorageTier
 from roost.cluster.replica import ModelOrReplica, Replica, model_of
+from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.stored_models import has_adapter_loaded, tier_on
 from roost.cluster.tracking.worker_memory import holding_of
 from roost.cluster.view import ClusterView, WorkerEntry
@@ -28,7 +29,6 @@ from roost.placement.cost.grown_sizes import as_large_as_replicas
 from roost.placement.cost.memory import HeldMemory
 from roost.placement.cost.service_times import ServiceTimes
 from roost.placement.cost.workloads import Workloads
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import DEPENDS_ON_MODEL, FREE_SLOT, Candidate, Estimate
 from roost.placement.state.occupancy import ahead_and_free, ahead_in_turns, count_blocked
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning

@@ -16,6 +16,7 @@ from roost.cluster.memory.pools import Footprint
 from roost.cluster.memory.victims import EvictionOrder
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.worker_memory import holding_of
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.cost.estimates import WaitEstimator
@@ -24,7 +25,6 @@ from roost.placement.cost.memory import EvictionCache, EvictionForecast, Expecte
 from roost.placement.cost.queueing_theory import finished_s
 from roost.placement.cost.shared_ram import SharedRamCosts, combined
 from roost.placement.cost.turns import TaskHold
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 

@@ -3,6 +3,7 @@
 from typing import Final
 
 from roost.cluster.prefix import BLOCK_BYTES, TextBytes
+from roost.cluster.request import PlacementRequest
 from roost.cluster.work import NO_WORK, ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.cost.caches import CacheLocations
@@ -10,7 +11,6 @@ from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.cost.neighbours import requests_if_alone, running_beside
 from roost.placement.cost.work import Prospect, queued_share
 from roost.placement.cost.workloads import UNMEASURED_TURN_TOKENS, scaled
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 

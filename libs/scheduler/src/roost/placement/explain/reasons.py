@@ -2,12 +2,12 @@
 
 from collections.abc import Sequence
 
+from roost.cluster.decision import CachedPrompt, Move
 from roost.cluster.memory.pool_use import gpu_names
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.stored_models import has_adapter_loaded
 from roost.placement.cost.turns import TURN_RULE
-from roost.placement.decision import CachedPrompt, Move
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.fleet import Fleet
 

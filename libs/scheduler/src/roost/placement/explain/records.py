@@ -10,15 +10,15 @@ from dataclasses import dataclass, replace
 from itertools import islice, repeat
 
 from roost.cluster.conversations import NO_CONVERSATIONS
+from roost.cluster.decision import Cost, Decision
 from roost.cluster.errors import RoostError
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest
 from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, PromptCacheUse
 from roost.placement.cost.costs import Priced
-from roost.placement.decision import Cost, Decision
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import MAX_SKIPPED_RECORDED, SkippedWorker
 from roost.placement.state.replica_entries import replica_entry

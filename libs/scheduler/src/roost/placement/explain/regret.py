@@ -1,7 +1,7 @@
 """Measure regret: the extra delay that another scheduler's choice of worker causes, compared with this scheduler's choice."""
 
+from roost.cluster.request import PlacementRequest
 from roost.placement.placer import Placer
-from roost.placement.request import PlacementRequest
 
 
 def regret_s(placer: Placer, request: PlacementRequest, ours: str, theirs: str) -> float | None:

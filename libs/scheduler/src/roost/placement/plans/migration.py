@@ -18,12 +18,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
+from roost.cluster.decision import Move
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest
 from roost.placement.cost.memory import Victim
-from roost.placement.decision import Move
 from roost.placement.plans.plan import Plan, PlanContext
 from roost.placement.policies.policy import Choice, Deferral
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
 RECHECK_S = 0.5  # per model

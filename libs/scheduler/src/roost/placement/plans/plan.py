@@ -4,11 +4,11 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.forecast.forecaster import Forecaster
 from roost.placement.policies.policy import Choice, Deferral
-from roost.placement.request import PlacementRequest
 from roost.placement.state.fleet import Fleet
 
 

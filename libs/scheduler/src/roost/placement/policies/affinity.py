@@ -4,10 +4,10 @@ Most model routers work this way. It never adds a second replica of a hot model.
 model that is needed next.
 """
 
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.policies.expected_wait.pending_loads import PendingLoads
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate, load
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByGroup, IndexByModel

@@ -6,10 +6,10 @@ from dataclasses import field
 from types import MappingProxyType
 from typing import NamedTuple
 
+from roost.cluster.decision import CachedPrompt, Cost, Move
 from roost.cluster.values import value
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import Priced
-from roost.placement.decision import CachedPrompt, Cost, Move
 from roost.placement.state.candidate import Candidate
 
 

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain
 
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.sorted_list import Ordered, ordered

@@ -3,9 +3,9 @@
 This spreads requests evenly over slots. With more models than one worker holds, it causes needless loads that evict each other.
 """
 
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.candidate import load
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByGroup

@@ -2,8 +2,8 @@
 
 from typing import ClassVar, Protocol
 
+from roost.cluster.request import PlacementRequest
 from roost.placement.policies.choice import Choice, Deferral, QueueState, unpriced_choice
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
 __all__ = ["Choice", "Deferral", "Policy", "QueueState", "unpriced_choice"]

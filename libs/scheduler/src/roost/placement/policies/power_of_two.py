@@ -4,9 +4,9 @@ It needs no scan and tolerates stale state, because schedulers with the same dat
 ln n requests above the mean. Like least-loaded, it ignores loaded models, so it does poorly with more models than one worker holds.
 """
 
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.candidate import load
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import draw

@@ -5,9 +5,9 @@ requests on many workers: the busiest of n gets about ln n / ln ln n times its s
 model.
 """
 
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import draw
 

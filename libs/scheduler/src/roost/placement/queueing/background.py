@@ -12,18 +12,17 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
 from roost.cluster.limits import MAX_WAITED_S
+from roost.cluster.request import BACKGROUND_RETRY_S, PlacementRequest
 from roost.cluster.view import ClusterView
-from roost.placement.decision import Decision
 from roost.placement.groups import with_member
 from roost.placement.placer import Placer
 from roost.placement.queueing.background_queue import BackgroundQueue, QueueKey, key_of
 from roost.placement.queueing.dispatcher import OUTAGE_S, Binding, Dispatcher
 from roost.placement.queueing.idle_capacity import IdleCapacity
 from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
-from roost.placement.rejections import BACKGROUND_RETRY_S
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
 MAX_BACKGROUND: Final = 10_000  # queued requests; each holds a call open

@@ -2,9 +2,9 @@
 
 import math
 
-from roost.placement.queueing.fairness import NO_TENANT, TenantTurns
+from roost.cluster.request import NO_TENANT, PlacementRequest
+from roost.placement.queueing.fairness import TenantTurns
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.request import PlacementRequest
 
 QueueKey = tuple[tuple[str, ...], frozenset[str]]
 """The model, or a group's models in order, and the excluded workers."""

@@ -10,8 +10,8 @@ from itertools import islice
 from typing import Final
 
 from roost.cluster.errors import DeadlineImpossible
+from roost.cluster.request import PlacementRequest
 from roost.placement.cost.estimates import WaitEstimator
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.fleet import Fleet
 

@@ -12,18 +12,18 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
+from roost.cluster.decision import Action, Decision
 from roost.cluster.errors import ModelNotOffered, NoCapacity, NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
+from roost.cluster.request import NO_TENANT, PlacementRequest, Tenant
 from roost.placement.cost.turns import TURN_RULE
-from roost.placement.decision import Action, Decision
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Deferral, QueueState
 from roost.placement.queueing.deadlines import check_queue_wait
-from roost.placement.queueing.fairness import NO_TENANT, Shares, Tenant
+from roost.placement.queueing.fairness import Shares
 from roost.placement.queueing.model_queue import ModelQueue, ModelQueueSnapshot, Ticket
 from roost.placement.queueing.starvation import StarvationDeadlines
 from roost.placement.rejections import NeedsOperator, WorkersStarting
-from roost.placement.request import PlacementRequest
 
 MAX_WAITING = 10_000  # the chunks of a large upload, sent at once; each holds a call open
 WAITING_PER_SLOT = 256  # at least the workers' own queue capacity, because a rejected request loses its position

@@ -10,21 +10,11 @@ from typing import Final, NamedTuple
 
 from roost.cluster.errors import TenantLimit
 from roost.cluster.names import PRIORITIES
+from roost.cluster.request import Tenant
 
 MAX_ACCOUNTS: Final = 1_000  # beyond this, accounts at or below the virtual time are dropped, which does not affect ordering
 RETRY_S: Final = 1.0  # retry hint for a tenant at its queue limit
 OUTNUMBER_RATIO, OUTNUMBER_MARGIN = 4, 8  # a ratio and a margin that tenants with equal traffic rarely reach
-
-
-class Tenant(NamedTuple):
-    """The tenant of a request; the empty name means no tenant. `max_queued` limits its queued requests (0: no limit)."""
-
-    name: str = ""
-    weight: float = 1.0
-    max_queued: int = 0
-
-
-NO_TENANT: Final = Tenant()
 
 
 class TenantTurns:

@@ -16,15 +16,15 @@ from collections.abc import Iterable, Mapping, Sequence, Sized
 from itertools import chain
 from typing import Final
 
+from roost.cluster.decision import Decision
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.replica import Replica, worker_of
+from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome, ModelStatus
 from roost.placement.cost.memory import Victim
-from roost.placement.decision import Decision
 from roost.placement.placer import Placer
 from roost.placement.queueing.background_queue import BackgroundQueue, QueueKey
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
 LINGER_LOADS: Final = 0.1  # an idle model stays for this share of its load time, since its caller may be about to send the next request

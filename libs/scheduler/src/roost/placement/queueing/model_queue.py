@@ -5,9 +5,9 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from roost.placement.queueing.fairness import NO_TENANT, FairShareKey, QueueHead, Shares, Tenant, served_meanwhile
+from roost.cluster.request import NO_TENANT, PlacementRequest, Tenant
+from roost.placement.queueing.fairness import FairShareKey, QueueHead, Shares, served_meanwhile
 from roost.placement.queueing.priority_queue import PriorityQueue, QueueHandle
-from roost.placement.request import PlacementRequest
 
 
 @dataclass(frozen=True, slots=True, eq=False)

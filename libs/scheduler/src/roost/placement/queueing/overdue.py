@@ -7,13 +7,13 @@
 from collections.abc import Iterator
 from typing import Final
 
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.effects import RerouteEffect
 from roost.placement.placer import Placer
 from roost.placement.plans.plan import PlannedLoad
 from roost.placement.policies.policy import Choice
 from roost.placement.queueing.rerouting import free_sibling_slots
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import exclude_skipped
 

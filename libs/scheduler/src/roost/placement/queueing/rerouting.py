@@ -15,11 +15,11 @@ import math
 from typing import NamedTuple
 
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.placement.effects import RerouteEffect
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Choice
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import exclude_skipped
 from roost.placement.state.fleet import Fleet

@@ -8,17 +8,17 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from roost.cluster.decision import Action, Decision
 from roost.cluster.errors import RoostError
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import DecisionOutcome
 from roost.placement import inputs
-from roost.placement.decision import Action, Decision
 from roost.placement.effects import ResultEffect
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.recording import events, format1
 from roost.placement.recording.events import RecordedRejection
 from roost.placement.recording.journal import to_recorded
 from roost.placement.recording.player import MakeRng, restore_decider
-from roost.placement.request import PlacementRequest
 
 
 @dataclass(slots=True)

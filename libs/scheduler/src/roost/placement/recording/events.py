@@ -5,12 +5,12 @@ Times are seconds on the scheduler's own clock. Entries are immutable, so they c
 
 from typing import NamedTuple
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
+from roost.cluster.request import PlacementRequest
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import DeciderSnapshot
-from roost.placement.decision import Decision
 from roost.placement.inputs import SchedulerInput
-from roost.placement.request import PlacementRequest
 
 
 class RecordedRejection(NamedTuple):

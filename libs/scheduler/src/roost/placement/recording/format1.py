@@ -9,6 +9,7 @@ from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import NoWorkers, RoostError
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import DecisionOutcome, Liveness, WorkerState
 from roost.placement import inputs
 from roost.placement.decider import Decider
@@ -16,7 +17,6 @@ from roost.placement.queueing.model_queue import Ticket
 from roost.placement.recording import events
 from roost.placement.recording.events import Answer, RecordedRejection
 from roost.placement.recording.player import ReplayedResult
-from roost.placement.request import PlacementRequest
 
 FORMAT: Final = 1
 

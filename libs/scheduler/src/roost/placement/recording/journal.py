@@ -6,9 +6,11 @@ It and the replay then start from exactly the same state.
 
 from collections.abc import Callable, Iterable
 
+from roost.cluster.decision import Decision
 from roost.cluster.errors import RoostError
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
 from roost.placement.effects import Effect, ResultEffect
 from roost.placement.inputs import SchedulerInput
 from roost.placement.queueing.model_queue import Ticket
@@ -25,8 +27,6 @@ from roost.placement.recording.events import (
     RecordedTimer,
     RecordingHeader,
 )
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 
 Sink = Callable[[RecordingHeader | Event], bool]
 """Receives recording entries in order. Returns True to start a new file."""

@@ -6,12 +6,12 @@ Lines are delta-encoded, so the parser tracks each worker's last report, the cat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, cast
 
+from roost.cluster.decision import Decision, Move
 from roost.cluster.replica import replicas_from_wire
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, WorkerState
 from roost.placement import inputs
 from roost.placement.cost.demand import Rates
-from roost.placement.decision import Decision, Move
 from roost.placement.queueing.model_queue import ModelQueueSnapshot
 from roost.placement.recording import events, format1
 from roost.placement.recording.catalogue_json import catalogue_from_json

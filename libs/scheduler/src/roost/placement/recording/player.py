@@ -6,14 +6,14 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.cluster.view import ClusterView
 from roost.placement.decider import Decider
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.recording import events
 from roost.placement.recording.journal import answers_of, to_recorded
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 
 MakeRng = Callable[[int], Rng]
 """Builds a random generator from a seed. It must match the recorded scheduler's: `random.Random`."""

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from roost.placement.decision import Decision
+from roost.cluster.decision import Decision
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.recording import events, format1
 from roost.placement.recording.player import MakeRng, Player, ReplayedResult

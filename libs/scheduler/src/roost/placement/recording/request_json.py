@@ -3,9 +3,8 @@
 from collections.abc import Mapping
 from typing import Any, cast
 
-from roost.placement.queueing.fairness import Tenant
+from roost.cluster.request import GroupChoice, LastWorker, PlacementRequest, Tenant
 from roost.placement.recording.state_json import Fields, Json, columns
-from roost.placement.request import GroupChoice, LastWorker, PlacementRequest
 
 
 def request_to_json(request: PlacementRequest) -> Fields:

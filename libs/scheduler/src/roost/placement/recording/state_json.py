@@ -9,6 +9,7 @@ from operator import index
 from typing import Any, Final, cast
 
 from roost.cluster.conversations import HeldConversation, HeldConversations, changes_between, check_conversation, with_changes
+from roost.cluster.decision import Action
 from roost.cluster.memory.pool_checks import check_footprint, check_pools
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.replicas import all_replicas, by_model
@@ -34,7 +35,6 @@ from roost.cluster.worker_state import (
     PromptCacheUse,
     WorkerState,
 )
-from roost.placement.decision import Action
 
 Json = None | bool | int | float | str | Sequence["Json"] | Mapping[str, "Json"]
 Fields = dict[str, Json]

@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from json import JSONEncoder
 from typing import Final, cast
 
+from roost.cluster.decision import Decision
 from roost.cluster.replica import replicas_to_wire, to_wire_name
 from roost.cluster.tracking.worker_entry import ViewSnapshot, WorkerEntry
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.placement import inputs
-from roost.placement.decision import Decision
 from roost.placement.placer import PlacerSnapshot
 from roost.placement.queueing.model_queue import ModelQueueSnapshot
 from roost.placement.recording import events

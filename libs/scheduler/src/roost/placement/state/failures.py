@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 from roost.cluster.gpu_status import SKIPPED_FOR_LOST_GPU
 from roost.cluster.replica import ModelOrReplica
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.cluster.worker_state import ModelFailure, WorkerState
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.lost_gpus import workers_without_gpu

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable, Sequence
 
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.state.candidate import Candidate, Group, load
 from roost.placement.state.fleet import Fleet, FleetListener
 from roost.placement.state.load_index import LoadIndex

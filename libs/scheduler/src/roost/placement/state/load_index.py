@@ -10,7 +10,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush, heapreplace, nsmallest
 
-from roost.placement.rng import Rng
+from roost.cluster.rng import Rng
 from roost.placement.state.candidate import Candidate
 
 _SLACK = 64  # empty buckets tolerated before a rebuild

@@ -9,8 +9,8 @@ from collections import OrderedDict
 from typing import Final, cast
 
 from roost.cluster.prefix import BLOCK_BYTES, NO_TEXT, TextBytes, block_ends
+from roost.cluster.request import PlacementRequest
 from roost.cluster.values import value
-from roost.placement.request import PlacementRequest
 
 BLOCKS_PER_WORKER: Final = 16_384  # about 1,000 conversations of 5,000 tokens, which is more than a worker keeps
 MAX_BLOCKS_TRACKED: Final = 65_536  # about 400 bytes each: 26 MB

@@ -7,10 +7,10 @@ import math
 from collections.abc import Iterable, Mapping
 
 from roost.cluster.replica import Replica
+from roost.cluster.rng import Rng
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import NOTHING_FAILS, DecisionOutcome, ReportDelta
 from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
-from roost.placement.rng import Rng
 from roost.placement.state.failures import Backoffs, FailureTracker
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.reservations import Reservation, Reservations

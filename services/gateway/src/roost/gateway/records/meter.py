@@ -5,6 +5,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from roost.cluster.decision import Action
 from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.worker_state import CacheResult
@@ -12,7 +13,6 @@ from roost.flow.config import MIN_SILENCE_S
 from roost.flow.effects import Pause
 from roost.flow.stream_events import Accepted, Completed, Phase, Progress
 from roost.gateway.router.messages import Forward, Scheduled
-from roost.placement.decision import Action
 from roost.relay.json_fields import split_object
 from roost.relay.media import MEDIA_BYTES, with_short_media
 from roost.relay.messages import HttpChunk

@@ -12,10 +12,10 @@ from roost.cluster.errors import (
     ServerStopping,
     TenantLimit,
 )
+from roost.cluster.request import background_timeout
 from roost.flow.stream_events import Phase, Progress
 from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.requests.request import NAME, GatewayLimits, ServedRequest
-from roost.placement.rejections import background_timeout
 from roost.service.auth.callers import caller
 from roost.service.auth.tenants import tenant_of_caller
 from roost.service.process.request_memory import RequestMemory

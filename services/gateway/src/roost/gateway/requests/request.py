@@ -6,6 +6,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from roost.cluster.decision import Action
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.values import value
 from roost.flow.config import BACKGROUND_WAIT_S
@@ -16,7 +17,6 @@ from roost.gateway.records.meter import Meter
 from roost.gateway.records.recorder import EndedRun, RunningMark, runs_of_call
 from roost.gateway.requests.inference_span import InferenceSpan, begin_inference_span
 from roost.gateway.router.messages import Event, Forward, RouteOptions, Scheduled
-from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.routes import MISSING_ROUTE_STATUSES
 from roost.service.auth.callers import caller

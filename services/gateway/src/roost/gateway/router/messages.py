@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypedDict
 
 from roost.client.results import Decision
+from roost.cluster.decision import Action
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import MAX_WAITED_S
 from roost.cluster.names import check_model_name
@@ -23,7 +24,6 @@ from roost.flow.stream_events import (
     Timings,
     Usage,
 )
-from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.stream_rules import Mobility, mobility_of
 from roost.v1 import messages_pb2, worker_pb2

@@ -21,6 +21,8 @@ from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.names import check_model_name
 from roost.cluster.prefix import PromptHashes, hash_prompt, hash_session
+from roost.cluster.request import LastWorker, PlacementRequest
+from roost.cluster.rng import Rng
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.flow.config import BACKGROUND_WAIT_S, MAX_ATTEMPTS, SILENCE_S, WAITING_SILENCE_S, FlowConfig
 from roost.flow.effects import CallScheduler
@@ -30,8 +32,6 @@ from roost.flow.stream_events import Completed, ResumePolicy
 from roost.gateway.router.messages import Event, Forward, RouteOptions, envelope_of
 from roost.gateway.router.run import GenerationRun
 from roost.gateway.router.schedule_stream import PendingSchedule, ScheduleStreams
-from roost.placement.request import LastWorker, PlacementRequest
-from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import input_bytes_of
 from roost.service.codec.decisions import request_to_wire

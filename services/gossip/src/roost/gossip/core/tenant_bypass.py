@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from roost.cluster.request import PlacementRequest
 from roost.placement.decider import Decider
-from roost.placement.request import PlacementRequest
 
 BACKLOG_PER_SLOT: Final = 4  # queued requests per slot that count as a backlog
 MAX_BACKLOG: Final = 64  # this many always count; it is below the worker queue length at which a sidecar holds requests back

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 
+from roost.cluster.rng import Rng
 from roost.cluster.values import value
 from roost.gossip.protocol.config import MAX_EPOCH, Address, Config
 from roost.gossip.protocol.counters import Counters
@@ -12,7 +13,6 @@ from roost.gossip.protocol.membership.rumours import Rumours
 from roost.gossip.protocol.messages import Alive, Frame, Left, MemberEntry, Status
 from roost.gossip.protocol.streams import Streams
 from roost.gossip.protocol.timers import Timers
-from roost.placement.rng import Rng
 
 MAX_INCARNATION = 2**32 - 1
 

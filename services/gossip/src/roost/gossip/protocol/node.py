@@ -7,6 +7,7 @@ node does nothing more.
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
+from roost.cluster.rng import Rng
 from roost.gossip.protocol.config import Address, Config
 from roost.gossip.protocol.context import Identity, NodeContext, Outbox
 from roost.gossip.protocol.counters import Counters
@@ -46,7 +47,6 @@ from roost.gossip.protocol.state.rate_limit import RateLimiter
 from roost.gossip.protocol.streams import Streams
 from roost.gossip.protocol.timers import TimerKey, Timers
 from roost.gossip.protocol.wire import Codec, Rejected
-from roost.placement.rng import Rng
 
 EPOCH_JITTER = 1_000  # range of the random epoch increase; epochs are milliseconds, so the clock catches up within 1 s
 

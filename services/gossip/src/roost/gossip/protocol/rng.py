@@ -2,7 +2,7 @@
 
 from collections.abc import MutableSequence, Sequence
 
-from roost.placement.rng import Rng
+from roost.cluster.rng import Rng
 
 
 def shuffle[T](items: MutableSequence[T], rng: Rng) -> None:

@@ -6,9 +6,9 @@ from typing import NamedTuple, Protocol
 from roost.cluster.conversations import HeldConversation
 from roost.cluster.prefix import NO_TEXT, PromptHashes, TextBytes
 from roost.cluster.replica import Replica
+from roost.cluster.request import NO_TENANT, Tenant
 from roost.cluster.tracking.run_times import RunEstimate
 from roost.cluster.worker_state import CacheResult
-from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.placement.queueing.priority_queue import QueueHandle
 from roost.worker.core.agent_tasks import TrackedConversation
 from roost.worker.core.cache.residency import Lease

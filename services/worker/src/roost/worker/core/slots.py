@@ -12,7 +12,8 @@ from collections.abc import Callable
 
 from roost.cluster.errors import NoCapacity
 from roost.cluster.replica import Replica
-from roost.placement.queueing.fairness import Tenant, TenantTurns
+from roost.cluster.request import Tenant
+from roost.placement.queueing.fairness import TenantTurns
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.concurrency import MAX_SLOTS, Concurrency
 from roost.worker.core.fair.job_queue import FairJobQueue

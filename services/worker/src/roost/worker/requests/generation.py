@@ -10,9 +10,9 @@ from roost.cluster.limits import GENERATION_ID_BYTES, MAX_WAITED_S, OVERDUE_RERO
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_worker_name
 from roost.cluster.prefix import NO_HASHES, PromptHashes, check_hashes
 from roost.cluster.replica import MAX_REPLICAS_PER_WORKER, Replica
+from roost.cluster.request import Tenant
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
-from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
 from roost.worker.core.reporting.outcomes import MAX_DECISION_ID
 from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from roost.cluster.conversations import UNVERIFIED
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_priority, check_worker_name
-from roost.placement.queueing.fairness import Tenant
+from roost.cluster.request import Tenant
 from roost.service.auth.callers import Caller, caller
 from roost.service.auth.ownership import owner_of, verified_owner
 from roost.service.auth.tenants import MAX_TENANTS, MAX_WEIGHT, MAY_ACT_FOR_TENANTS, MIN_WEIGHT, Tenants

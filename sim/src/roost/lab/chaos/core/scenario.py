@@ -4,7 +4,7 @@ import enum
 from dataclasses import dataclass
 from typing import Final
 
-from roost.placement.rng import Rng
+from roost.cluster.rng import Rng
 
 
 class FaultKind(enum.Enum):

@@ -26,13 +26,13 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from roost.cluster.request import PlacementRequest
 from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad
 from roost.placement.plans.replication.extra_replicas import ExtraReplicas
 from roost.placement.plans.replication.model_balance import ModelBalance
 from roost.placement.plans.replication.queueing_delay import QueueingDelay, QueueingDelays
 from roost.placement.plans.replication.work_balance import WorkBalance
 from roost.placement.policies.policy import Choice, Deferral
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.reservations import LOAD_COMMAND_TIMEOUT_S
 

@@ -3,9 +3,9 @@
 import math
 from collections.abc import Iterable
 
+from roost.cluster.request import PlacementRequest
 from roost.placement.cost.surplus_memory import SurplusMemory
 from roost.placement.plans.plan import PlanContext
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
 

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from roost.cluster.request import PlacementRequest
 from roost.placement.cost.memory import Victim
 from roost.placement.plans.plan import PlanContext, PlannedLoad
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate, load
 
 MAX_CHECKED = 12  # least loaded workers, and cheapest models on each

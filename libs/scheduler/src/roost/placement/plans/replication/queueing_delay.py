@@ -4,9 +4,9 @@ import math
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import MAX_MODELS
+from roost.cluster.request import PlacementRequest
 from roost.placement.plans.plan import PlanContext
 from roost.placement.policies.policy import Choice, Deferral
-from roost.placement.request import PlacementRequest
 
 
 @dataclass(slots=True)

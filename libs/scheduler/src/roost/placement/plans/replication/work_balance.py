@@ -11,13 +11,13 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from roost.cluster.replica import Replica
+from roost.cluster.request import PlacementRequest
 from roost.placement.cost.contention import WORK_UTILIZATION, destroyed_s, load_of
 from roost.placement.cost.memory import Victim
 from roost.placement.cost.neighbours import requests_for, shares_cores
 from roost.placement.cost.workloads import lone_request_s
 from roost.placement.plans.plan import PlanContext, PlannedLoad
 from roost.placement.plans.replication.model_balance import is_stable
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate, load
 
 MAX_CHECKED: Final = 64  # the least loaded workers

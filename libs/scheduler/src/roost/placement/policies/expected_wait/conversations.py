@@ -12,10 +12,10 @@ from typing import Final
 from roost.cluster.conversations import MIN_PROMPT_BYTES, ConversationMatch, hash_tenant, is_next_turn, mark_of
 from roost.cluster.prefix import MIN_SAVED_TOKENS, NO_TEXT, SAVED_FOR_S, PromptHashes, TextBytes, TokenSize
 from roost.cluster.replica import worker_of
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.prefixes import MAX_HOLDERS, Earlier, PrefixIndex, PrefixMatch, Rewind, Visit

@@ -6,12 +6,12 @@ a costly model load.
 
 import math
 
+from roost.cluster.decision import Cost
+from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.turns import TURN_RULE
-from roost.placement.decision import Cost
 from roost.placement.policies.policy import Deferral, QueueState
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.occupancy import ahead_and_free, ahead_in_turns, are_slots_plentiful

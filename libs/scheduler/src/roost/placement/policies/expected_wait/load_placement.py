@@ -8,11 +8,11 @@ A cluster of up to FULL_SCAN_WORKERS workers is scanned completely.
 import math
 
 from roost.cluster.replica import worker_of
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
 from roost.placement.policies.choice import Best, Considered
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate, load
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByGroup, IndexByModel, draw, least_loaded_among

@@ -12,9 +12,11 @@ eviction costs. Worker state older than a load time may list models that were al
 import math
 from typing import ClassVar
 
+from roost.cluster.decision import CachedPrompt, Cost
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
-from roost.placement.decision import CachedPrompt, Cost
 from roost.placement.policies.choice import Best, Considered
 from roost.placement.policies.expected_wait.conversations import Conversations
 from roost.placement.policies.expected_wait.late_binding import LateBinding
@@ -23,8 +25,6 @@ from roost.placement.policies.expected_wait.pending_loads import PendingLoads
 from roost.placement.policies.expected_wait.ready_workers import replicas_by_wait
 from roost.placement.policies.expected_wait.replicas import ReadyReplicas
 from roost.placement.policies.policy import Choice, Deferral, Policy, QueueState
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 

@@ -6,9 +6,9 @@ A worker is re-sorted at once only if its wait may have dropped. Assigning it a 
 import math
 from collections.abc import Callable
 
+from roost.cluster.request import PlacementRequest
 from roost.placement.cost.estimates import WaitEstimator
 from roost.placement.cost.neighbours import requests_if_alone
-from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import DEPENDS_ON_MODEL, Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByModel

@@ -11,11 +11,11 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
+from roost.cluster.request import PlacementRequest
+from roost.cluster.rng import Rng
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
 from roost.placement.policies.choice import Best, Considered
-from roost.placement.request import PlacementRequest
-from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByModel, least_loaded_among

@@ -12,11 +12,11 @@ import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from roost.cluster.rng import Rng
 from roost.gossip.protocol.config import Address, Bounds
 from roost.gossip.protocol.events import Peer
 from roost.gossip.protocol.messages import Alive, Dead, Left, Status, StatusUpdate, Suspect
 from roost.gossip.protocol.rng import sample
-from roost.placement.rng import Rng
 
 Precedence = tuple[int, bool, int, int]
 

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
+from roost.cluster.rng import Rng
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.rng import shuffle
-from roost.placement.rng import Rng
 
 
 class LocalHealth:

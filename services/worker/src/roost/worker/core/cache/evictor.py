@@ -9,8 +9,8 @@ from roost.cluster.memory.pools import Holding
 from roost.cluster.memory.victims import EvictionOrder
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
+from roost.cluster.request import Tenant
 from roost.cluster.worker_state import AgentTasks
-from roost.placement.queueing.fairness import Tenant
 from roost.placement.tuning.values import DEFAULT_TUNING
 from roost.worker.core.cache.ram_division import NOT_SHARED, RamShare
 from roost.worker.core.cache.residency import CacheEffect, Cause, RejectLeases, Residency, Stage

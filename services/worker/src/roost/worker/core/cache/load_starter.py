@@ -17,7 +17,7 @@ from roost.cluster.errors import ModelTooLarge, NoCapacity, Preempted, RoostErro
 from roost.cluster.memory.pools import Holding
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
-from roost.placement.queueing.fairness import Tenant
+from roost.cluster.request import Tenant
 from roost.worker.core.cache.evictor import Evictor
 from roost.worker.core.cache.residency import CacheEffect, Cause, Residency, Stage, StartLoad
 from roost.worker.core.cache.shared_ram import SharedRam

@@ -24,9 +24,9 @@ from roost.cluster.errors import ModelInUse, NoCapacity, RoostError
 from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
+from roost.cluster.request import Tenant
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
-from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.budget import MemoryBudget, RemedyOf
 from roost.worker.core.cache.evictor import Evictor, TasksOf
 from roost.worker.core.cache.load_starter import LoadStarter

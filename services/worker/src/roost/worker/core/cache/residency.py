@@ -9,7 +9,7 @@ from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import ModelOrReplica, Replica
-from roost.placement.queueing.fairness import Tenant
+from roost.cluster.request import Tenant
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, RunOption
 
 

@@ -10,7 +10,8 @@ from collections.abc import Callable
 
 from roost.cluster.names import PRIORITIES
 from roost.cluster.replica import Replica
-from roost.placement.queueing.fairness import NO_TENANT, FairShareKey, Shares, Tenant, served_meanwhile
+from roost.cluster.request import NO_TENANT, Tenant
+from roost.placement.queueing.fairness import FairShareKey, Shares, served_meanwhile
 from roost.worker.core.fair.model_queues import ModelQueues
 from roost.worker.core.jobs import Job
 

@@ -15,7 +15,8 @@ from typing import Final
 
 from roost.cluster.memory.pools import Holding
 from roost.cluster.replica import Replica
-from roost.placement.queueing.fairness import NO_TENANT, FairShareKey, Shares, Tenant
+from roost.cluster.request import NO_TENANT, Tenant
+from roost.placement.queueing.fairness import FairShareKey, Shares
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.residency import Lease, Residency, Stage
 

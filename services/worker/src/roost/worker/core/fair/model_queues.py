@@ -5,7 +5,8 @@ from collections.abc import Callable
 from roost.cluster.errors import NoCapacity
 from roost.cluster.names import PRIORITIES
 from roost.cluster.replica import Replica
-from roost.placement.queueing.fairness import QueueHead, Shares, Tenant
+from roost.cluster.request import Tenant
+from roost.placement.queueing.fairness import QueueHead, Shares
 from roost.placement.queueing.priority_queue import RETRY_AFTER_S, PriorityQueue
 from roost.worker.core.jobs import Job
 

@@ -6,7 +6,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Holding
 from roost.cluster.replica import Replica
-from roost.placement.queueing.fairness import Tenant
+from roost.cluster.request import Tenant
 from roost.worker.core.cache.model_cache import Acquired, ModelCache
 from roost.worker.core.cache.residency import Residency, StopFetch
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order

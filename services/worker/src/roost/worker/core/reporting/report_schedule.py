@@ -4,8 +4,8 @@ import math
 from collections.abc import Mapping
 
 from roost.cluster.replica import ModelOrReplica
+from roost.cluster.rng import Rng
 from roost.cluster.worker_state import NOTHING_FAILS, ModelFailure
-from roost.placement.rng import Rng
 
 MIN_GAP_S = 0.05  # changes are coalesced into at most 20 reports per second
 URGENT_GAP_S = 0.005  # for failures: until they are reported, a failing worker appears idle and attracts more requests

@@ -2,16 +2,27 @@
 
 import math
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from roost.cluster.errors import InvalidField
+from roost.cluster.errors import InvalidField, NoCapacity
 from roost.cluster.names import check_model_name, check_priority, check_request_id
 from roost.cluster.prefix import NO_TEXT, TextBytes, check_hashes
 from roost.cluster.values import value
-from roost.placement.queueing.fairness import Tenant
 
 MAX_EXCLUDED = 256  # most workers that a caller may exclude; more rejections than this indicate another problem
 NO_WORKERS: frozenset[str] = frozenset()
+BACKGROUND_RETRY_S: Final = 10.0
+
+
+class Tenant(NamedTuple):
+    """The tenant of a request; the empty name means no tenant. `max_queued` limits its queued requests (0: no limit)."""
+
+    name: str = ""
+    weight: float = 1.0
+    max_queued: int = 0
+
+
+NO_TENANT: Final = Tenant()
 
 
 class GroupChoice(NamedTuple):
@@ -108,3 +119,8 @@ class PlacementRequest:
             self.input_bytes,
             self.owner,
         )
+
+
+def background_timeout(waited_s: float) -> NoCapacity:
+    """Build the error for a background request that has reached its wait limit."""
+    return NoCapacity(f"other requests left no capacity for this background request within {waited_s:.0f} s", BACKGROUND_RETRY_S)
