@@ -12,6 +12,7 @@ from roost.cluster.conversations import HeldConversation
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
+from roost.cluster.replica import Replica
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import (
     PRIORITIES,
@@ -60,6 +61,7 @@ FULL = WorkerState(
             work=ModelWork(1.5, 100, 1000, 2.5, 300, 0.5, 4.0),
             is_lone=True,
             overdue_s=16.0,
+            eviction_rank=17,
         ),
         "loading": ModelStatus("loading", ModelPhase.LOADING, 3, ready_in_s=8.0),
     },
@@ -205,7 +207,9 @@ def through_a_recording():
 
 
 def through_gossip():
-    records = records_of(FULL, Liveness.LIVE, FULL.catalogue, {"ready"}) | ConversationRecords().changes(FULL.conversations, 1, 0.0)
+    records = records_of(FULL, Liveness.LIVE, FULL.catalogue, {Replica("ready")}) | ConversationRecords().changes(
+        FULL.conversations, 1, 0.0
+    )
     report = RemoteWorker(FULL.node_id, record_from_bytes).update({key: record_to_bytes(record) for key, record in records.items()})
     load = Load(
         queue_depth=FULL.queue_depth, busy_slots=FULL.busy_slots, gpu_utilization=FULL.gpu_utilization, is_draining=FULL.is_draining
@@ -218,7 +222,7 @@ def test_the_example_sets_every_field():
     unset = {path for path, _, _ in leaves(FULL) if not any(f"{each}.".startswith(f"{path}.") for each in used)}
     never_sent = {"changes", *(f"{owner}.footprint.avoided" for owner in ("models", "catalogue", "stored"))}
     # A model in the catalogue is not placed yet, and test_replica_reports.py sends replicas.
-    assert unset == never_sent | {"catalogue.footprint.cards", "models.replicas"}
+    assert unset == never_sent | {"catalogue.footprint.cards", "models.replicas", "models.number"}
 
 
 @pytest.mark.parametrize(

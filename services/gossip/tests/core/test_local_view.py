@@ -8,6 +8,7 @@ import pytest
 
 from roost.cluster.decision import Decision
 from roost.cluster.errors import NoWorkers
+from roost.cluster.replica import Replica
 from roost.cluster.request import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelFailure, ModelPhase, ModelStatus, ModelTiming, WorkerState
@@ -224,7 +225,7 @@ def test_other_sidecars_load_no_model_where_it_would_wait_for_one_in_use() -> No
         world.member(MemberTransition.JOINED, Status.ALIVE, name)
         busy = {"b": ModelStatus("b", ModelPhase.READY, 100, in_flight=running)}
         state = WorkerState(name, busy, epoch=1, slots=4, memory_capacity_bytes=100, memory_used_bytes=100)
-        records = records_of(state, Liveness.LIVE, None, {"b"} if running else frozenset())
+        records = records_of(state, Liveness.LIVE, None, {Replica("b")} if running else frozenset())
         world.records[name] = {key: record_to_bytes(record) for key, record in records.items()}
         world.local.handle_node_event(ColdChanged(name))
         world.load(Load(), 10.0, name)

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.replica import as_replica
 from roost.cluster.worker_state import (
     CacheCounters,
     CatalogueModel,
@@ -113,16 +114,20 @@ def test_a_gone_worker_has_no_models_and_a_disconnected_one_takes_no_requests() 
 def test_remaining_load_time_decreases_without_updates() -> None:
     published = decode(written(records_of(state(), Liveness.LIVE, None)))
     assert published is not None
-    nearer = published.with_load(Load(queue_depth=2), timestamp=5.0, loading_for_s={"sim-a": 0.5})
+    nearer = published.with_load(Load(queue_depth=2), timestamp=5.0, loading_for_s={as_replica("sim-a"): 0.5})
     assert (nearer.models["sim-a"].ready_in_s, nearer.queue_depth, nearer.timestamp) == (1.5, 2, 5.0)
-    assert published.with_load(Load(), timestamp=5.0, loading_for_s={"sim-a": 99.0}).models["sim-a"].ready_in_s == pytest.approx(0.05)
+    assert published.with_load(Load(), timestamp=5.0, loading_for_s={as_replica("sim-a"): 99.0}).models[
+        "sim-a"
+    ].ready_in_s == pytest.approx(0.05)
 
 
 @pytest.mark.parametrize(("busy_slots", "queued"), [(1, 5), (2, 0)])
 def test_requests_queued_beside_a_free_slot_are_assumed_to_wait_for_the_running_load(busy_slots: int, queued: int) -> None:
     published = decode(written(records_of(state(slots=2), Liveness.LIVE, None)))
     assert published is not None
-    assert published.with_load(Load(5, busy_slots), timestamp=5.0, loading_for_s={"sim-a": 0.5}).models["sim-a"].queued == queued
+    assert (
+        published.with_load(Load(5, busy_slots), timestamp=5.0, loading_for_s={as_replica("sim-a"): 0.5}).models["sim-a"].queued == queued
+    )
 
 
 def test_a_partly_received_catalogue_is_not_treated_as_complete() -> None:
@@ -294,7 +299,7 @@ def test_other_sidecars_demand_arrives_with_their_workers_state() -> None:
 
 def test_requests_that_queue_beside_free_slots_are_ascribed_to_the_model_at_its_limit() -> None:
     models = {name: ModelStatus(name, ModelPhase.READY, 1, max_parallel=64) for name in ("full", "idle")}
-    published = decode(written(records_of(WorkerState("worker-1", models, slots=128), Liveness.LIVE, None, {"full"})))
+    published = decode(written(records_of(WorkerState("worker-1", models, slots=128), Liveness.LIVE, None, {as_replica("full")})))
     assert published is not None
     seen = published.with_load(Load(queue_depth=9, busy_slots=64), timestamp=0.0, loading_for_s={}).models
     assert [(each.in_flight, each.queued, each.max_parallel) for each in seen.values()] == [(64, 9, 64), (0, 0, 64)]

@@ -170,7 +170,7 @@ class RemoteWorker:
         self._tables: dict[str, dict[str, Record]] = {prefix: {} for prefix in _KINDS}
         self._catalogue: tuple[CatalogueModel, ...] = ()
         self._demand: Rates = ()
-        self._timings: dict[ModelOrReplica, Record] = {}
+        self._by_subject: dict[str, dict[ModelOrReplica, Record]] = {TIMING: {}, STORED: {}, FAILING: {}}  # with decoded names
         self._conversations = NO_CONVERSATIONS
 
     def update(self, keys: Mapping[str, bytes]) -> RemoteReport | None:
@@ -181,8 +181,8 @@ class RemoteWorker:
         if CATALOGUE in changed:
             catalogue = cast("dict[str, CatalogueModel]", changed[CATALOGUE])
             self._catalogue = tuple([catalogue[name] for name in sorted(catalogue)])
-        if TIMING in changed:
-            self._timings = self._by_subject(TIMING)
+        for prefix in self._by_subject.keys() & changed.keys():
+            self._by_subject[prefix] = {from_wire_name(name): record for name, record in changed[prefix].items()}
         if DEMAND in changed:
             demand = cast("dict[str, DemandRecord]", changed[DEMAND])
             self._demand = tuple([(model, each.rate_per_s) for model, each in demand.items()][:MAX_PUBLISHED_DEMAND])
@@ -219,9 +219,6 @@ class RemoteWorker:
         pools = tuple([table[str(at)] for at in range(min(count, MAX_POOLS)) if str(at) in table])
         return pools if len(pools) == count else ()
 
-    def _by_subject(self, prefix: str) -> dict[ModelOrReplica, Record]:
-        return {from_wire_name(name): record for name, record in self._tables[prefix].items()}
-
     def _replicas(self) -> list[ModelStatus]:
         """Return the status of each replica. Only a model with further replicas has a record for each, beside that of their sum."""
         models = cast("dict[str, ModelStatus]", self._tables[MODEL]).values()
@@ -230,12 +227,12 @@ class RemoteWorker:
         return [*[each for each in models if each.name not in replicated], *replicas]
 
     def _state(self, worker: WorkerRecord) -> WorkerState:
-        failing = cast("dict[ModelOrReplica, ModelFailure]", self._by_subject(FAILING))
+        failing = cast("dict[ModelOrReplica, ModelFailure]", self._by_subject[FAILING])
         counters = self._tables[COUNTERS].get("")
         pools = self._pools(worker.pools) if worker.pools else ()
         replicas = [_with_known_gpus(each, len(pools)) for each in self._replicas()]
         models = by_model(replicas)
-        stored = _stored_with_known_gpus(cast("dict[ModelOrReplica, StoredModel]", self._by_subject(STORED)), len(pools))
+        stored = _stored_with_known_gpus(cast("dict[ModelOrReplica, StoredModel]", self._by_subject[STORED]), len(pools))
         asleep = [(as_replica(name), model) for name, model in stored.items() if model.tier is StorageTier.ASLEEP]
         sleeping = [model for replica, model in asleep if find_replica(models, replica) is None]
         in_memory: list[ModelStatus | StoredModel] = [*replicas, *sleeping]
@@ -249,7 +246,7 @@ class RemoteWorker:
             models,
             **dict(zip(GOSSIPED, worker.scalars, strict=True)),
             memory_used_bytes=sum([model.size_bytes for model in in_memory]),
-            timings=cast("dict[ModelOrReplica, ModelTiming]", self._timings),
+            timings=cast("dict[ModelOrReplica, ModelTiming]", self._by_subject[TIMING]),
             gpu_source=worker.gpu_source,
             catalogue=self._catalogue if is_complete else None,
             failing=dict(islice(failing.items(), MAX_FAILING)) if failing else NOTHING_FAILS,
