@@ -7,15 +7,21 @@ import textwrap
 import pytest
 
 from roost.cluster.catalogue import CatalogueError, parse_catalogue
+from roost.cluster.model_spec import engine_kind
 from roost.service.codec.catalogue import catalogue_model_from_wire, catalogue_model_to_wire
 from roost.worker.engines.logs import MAX_LINE_BYTES, MAX_LINES, ModelLog
+
+
+def has_embeddings(spec):
+    routes = engine_kind(spec.engine).routes(spec)
+    return routes is None or "/v1/embeddings" in routes
 
 
 def test_the_engine_and_its_limits_follow_from_a_command_or_a_preset():
     text = '[models.a]\ncommand = ["x", "--port={port}", 8]\n[models.b]\npreset = "whisper.cpp"\nsource = "https://h/ggml-tiny.bin"'
     a, b = parse_catalogue(text, "models.toml")
-    assert (a.engine, a.command, a.context_tokens, a.has_embeddings) == ("command", ("x", "--port={port}", "8"), 0, True)
-    assert (b.engine, b.source, b.max_parallel, b.has_embeddings) == ("command", "https://h/ggml-tiny.bin", 1, False)
+    assert (a.engine, a.command, a.context_tokens, has_embeddings(a)) == ("command", ("x", "--port={port}", "8"), 0, True)
+    assert (b.engine, b.source, b.max_parallel, has_embeddings(b)) == ("command", "https://h/ggml-tiny.bin", 1, False)
 
 
 @pytest.mark.parametrize(

@@ -28,10 +28,10 @@ from roost.cli.subcommands.generate import stream_text
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState
 from roost.client.transport.targets import DEFAULT_TARGET
-from roost.gateway.text_client import Generation, TextClient
 from roost.service.auth.sign_in import needs_sign_in, sign_in_link
 from roost.service.files import FOLDER, PRIVATE_FOLDER, make_folder
 from roost.service.process.addresses import join
+lazy from roost.gateway.text_client import Generation, TextClient
 
 POLL_INTERVAL_S = 1.0  # poll interval while the cluster runs
 DEFAULT_EXAMPLE_MODEL = "smollm2-135m-instruct"  # in the built-in catalogue

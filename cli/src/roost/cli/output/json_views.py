@@ -9,7 +9,7 @@ from roost.cluster.models.replicas import replicas_of
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CacheCounters, CacheResult, ModelStatus, WorkerState
 from roost.flow.stream_events import Resumed
-from roost.gateway.text_client import Generation
+lazy from roost.gateway.text_client import Generation
 
 
 def decision_json(decision: Decision) -> dict[str, Json]:

@@ -27,8 +27,8 @@ from roost.flow.config import DEFAULT_TIMEOUT_S
 from roost.flow.effects import Pause
 from roost.flow.errors import without_worker_names
 from roost.flow.stream_events import Exactness, Progress, Resumed, ResumePolicy
-from roost.gateway.router.messages import Scheduled
-from roost.gateway.text_client import GenerateOptions, Generation, TextClient, Token
+lazy from roost.gateway.router.messages import Scheduled
+lazy from roost.gateway.text_client import GenerateOptions, Generation, TextClient, Token
 
 MIN_REPORTED_WAIT_S = 1.0  # shorter waits may be only connection setup
 

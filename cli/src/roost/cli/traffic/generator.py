@@ -16,7 +16,7 @@ from roost.cluster.rng import Rng
 from roost.cluster.tracking.worker_entry import fits, unpinned_memory
 from roost.cluster.worker_state import CacheResult, Liveness
 from roost.flow.stream_events import Completed
-from roost.gateway.text_client import Token
+lazy from roost.gateway.text_client import Token
 
 MAX_SAMPLES = 100_000  # TTFT samples kept; later ones are dropped
 

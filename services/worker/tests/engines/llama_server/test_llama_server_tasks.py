@@ -20,6 +20,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField, ModelLoadFailed
+from roost.cluster.model_spec import engine_kind
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.engines.llama_server.model import LlamaServerModel
 from roost.worker.engines.upstream.request_body import UpstreamBody
@@ -106,7 +107,7 @@ async def test_a_reranker_scores_each_document_against_the_query(served: Served,
     assert list(ranked.values()) == sorted(set(ranked.values()), reverse=True)
     assert await scores("cat", "fish") == pytest.approx({"fish": ranked["fish"]}, abs=1e-2)
     assert await scores("a long query", "fish") != pytest.approx({"fish": ranked["fish"]}, abs=1e-2)
-    assert not served.spec.has_embeddings
+    assert "/v1/embeddings" not in engine_kind(served.spec.engine).routes(served.spec)
 
 
 async def test_a_file_without_a_classification_head_is_not_loaded_as_a_reranker(served: Served, tiny_model: Path) -> None:
