@@ -401,10 +401,15 @@ class WorkerState:
             raise InvalidField("stored", f"lists {len(self.stored)} models; at most {MAX_STORED_MODELS} are allowed")
         if self.queue_by_priority and len(self.queue_by_priority) != PRIORITIES:
             raise InvalidField("queue_by_priority", f"must be empty or have {PRIORITIES} entries")
+        self._check_texts()
+
+    def _check_texts(self) -> None:
         _check_ram_id(self.shared_ram_id)
         check_gpu_status(self.gpu_state, self.gpu_names, self.gpu_problem)
-        check_reach(self.reach, self.reach_problem)
-        check_readiness(self.readiness, self.readiness_problem, self.owed_models)
+        if self.reach or self.reach_problem:
+            check_reach(self.reach, self.reach_problem)
+        if self.readiness or self.readiness_problem or self.owed_models:
+            check_readiness(self.readiness, self.readiness_problem, self.owed_models)
 
     def changes_from(self, before: WorkerState) -> ReportDelta | None:
         """Return which models changed between the worker's earlier report `before` and this one, or None if that is unknown."""

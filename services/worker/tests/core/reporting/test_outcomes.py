@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.worker_state import MAX_OUTCOMES, CacheResult, DecisionOutcome
-from roost.worker.core.reporting.outcomes import UNCONFIRMED_S, Outcomes
+from roost.worker.core.outbox import UNCONFIRMED_S, Outcomes
 
 
 def arrived(outcomes: Outcomes, *names: str) -> None:

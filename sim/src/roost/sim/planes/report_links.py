@@ -8,7 +8,7 @@ from roost.cluster.rng import Rng
 from roost.cluster.worker_state import WorkerState
 from roost.sim.event_queue import EventQueue
 from roost.sim.workers.worker import SimWorker
-from roost.worker.core.reporting.outcomes import Outcomes
+from roost.worker.core.outbox import Outcomes
 from roost.worker.core.reporting.report_schedule import ReconnectBackoff, ReportSchedule
 
 

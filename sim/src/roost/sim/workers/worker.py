@@ -27,7 +27,7 @@ from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.effects import Close, Effect, Grant, Preempt, Ready, Reject, ReportChange, StartFetch, StartLoad, StopFetch
 from roost.worker.core.jobs import Holder, Job
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions
-from roost.worker.core.reporting.outcomes import Outcomes
+from roost.worker.core.outbox import Outcomes
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.slots import Slots
 from roost.worker.core.worker_core import Capacity, WorkerCore

@@ -209,6 +209,8 @@ class Candidate:
 
     def status_of(self, replica: Replica) -> ModelStatus | None:
         """Return the status of one of the worker's replicas, or None if the worker does not report it."""
+        if replica.number == self.number:
+            return self.state.models.get(replica.model)
         return find_replica(self.host.entry.state.models, replica)
 
     def unreported_loads(self) -> list[Replica]:

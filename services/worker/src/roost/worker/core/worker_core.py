@@ -49,12 +49,11 @@ from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.memory.sizer import SizedModels
 from roost.worker.core.memory.spare_process import SpareProcessPolicy
 from roost.worker.core.memory.tool_calls import ToolCallGrowth
-from roost.worker.core.outbox import CoreOutbox
+from roost.worker.core.outbox import CoreOutbox, Outcomes
 from roost.worker.core.replicas import replica_for
 from roost.worker.core.reporting.conversations import ConversationTracker, KvInventory
 from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.core.reporting.failures import ModelFailures
-from roost.worker.core.reporting.outcomes import Outcomes
 from roost.worker.core.reporting.prompt_sizes import KnownPrompt
 from roost.worker.core.reporting.work import WorkTracker
 from roost.worker.core.slots import Slots

@@ -14,7 +14,7 @@ from roost.cluster.request import Tenant
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
-from roost.worker.core.reporting.outcomes import MAX_DECISION_ID
+from roost.worker.core.outbox import MAX_DECISION_ID
 from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy
 from roost.worker.engines.upstream.slots import RequestOrigin
 

@@ -22,7 +22,7 @@ from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles, explain_connection_error
 from roost.v1 import coordinator_pb2, messages_pb2
 from roost.worker.control.schedulers.reporter import Reporter
-from roost.worker.core.reporting.outcomes import Outcomes
+from roost.worker.core.outbox import Outcomes
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
 from roost.worker.execution.runtime import Runtime
 from roost.worker.metrics import WorkerMetrics

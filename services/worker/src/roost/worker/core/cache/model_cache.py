@@ -102,6 +102,7 @@ class ModelCache:
         self._aging_s = aging_s
         self._max_waiting_loads = max_waiting_loads
         self._order: VictimOrder = victims or LeastRecentlyUsed()
+        self._is_lru = isinstance(self._order, LeastRecentlyUsed)  # it needs only `last_use`, and no record of requests
         self._keeps = keeps
         self._table = ResidencyTable(self.budget, port_of)
         self._evictor = Evictor(self._table, self._order, keeps, max_sleepers, tasks_of, overdue_after_s)
@@ -240,7 +241,7 @@ class ModelCache:
 
     def eviction_ranks(self, now: float) -> dict[Replica, int]:
         """Return each replica's place in the eviction policy's order, from 1. Return nothing for LRU, where `last_use` says that."""
-        if isinstance(self._order, LeastRecentlyUsed):
+        if self._is_lru:
             return {}
         ranked = sorted([each for each in self.resident if each.size_bytes], key=lambda each: self._order.rank(each, now))
         return {each.replica: place for place, each in enumerate(ranked, 1)}
@@ -280,7 +281,8 @@ class ModelCache:
         if priority:
             self._table.has_priorities = True
         if lease.is_use:
-            self._order.used(replica.model, size_bytes, now)
+            if not self._is_lru:
+                self._order.used(replica.model, size_bytes, now)
             residency.last_use = self._next_use(now)
         may_reorder = result is _JOIN and self._table.has_priorities
         return Acquired(lease, result, self._starter.advance(now) if result is _COLD_START or may_reorder else ())

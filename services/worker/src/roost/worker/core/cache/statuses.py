@@ -97,7 +97,7 @@ class Statuses:
 
     def _publish(self) -> None:
         changed, self._changed = self._changed, {}
-        updated = {model: merged(list(self._statuses[model].values())) for model in changed if model in self._statuses}
+        updated = {model: _as_one(self._statuses[model]) for model in changed if model in self._statuses}
         self._snapshot = edited(self._snapshot, updated, [model for model in changed if model not in updated])
         for model in changed:
             self.log.changed(model)
@@ -239,3 +239,9 @@ class Statuses:
             self.pinned_bytes -= before.size_bytes
         if after is not None and after.is_pinned:
             self.pinned_bytes += after.size_bytes
+
+
+def _as_one(by_number: Mapping[int, ModelStatus]) -> ModelStatus:
+    """Return a model's status, given that of each of its replicas."""
+    has_only_first = len(by_number) == 1 and 1 in by_number
+    return by_number[1] if has_only_first else merged(list(by_number.values()))

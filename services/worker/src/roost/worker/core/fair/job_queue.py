@@ -117,7 +117,9 @@ class FairJobQueue:
 
     def depth_by_priority(self) -> tuple[int, ...]:
         """Count the queued requests at each priority, 0-9. A request above its tenant's priority limit counts at that limit."""
-        return tuple(self._depths) if self._has_tenants else self._unnamed.jobs.depth_by_priority()
+        if self._has_tenants or not self.depth:
+            return tuple(self._depths)
+        return self._unnamed.jobs.depth_by_priority()
 
     def _tenant_keys(self, now: float) -> list[tuple[FairShareKey, str]]:
         """Return the fair-share sort key and the name of each tenant that has queued jobs."""
