@@ -114,7 +114,7 @@ def test_operators_operate_and_clients_do_not(secure_stack: Stack, certs: Path) 
     eventually(are_all_alive, what="three sidecars with the same key")
 
 
-def test_migration_transfers_the_kv_cache_and_sidecars_give_shadow_decisions(secure_stack: Stack, certs: Path) -> None:
+def test_migration_transfers_the_kv_cache(secure_stack: Stack, certs: Path) -> None:
     """Services call each other by the names in their certificates. A late KV cache is skipped, and the migration is then repeated."""
     words = [ROOST, "generate", MODEL, "Once upon a time", "--max-tokens", "96", "--verbose"]
     client, target = {**secure_stack.client_environment, **credentials_of(certs, "client")}, secure_stack.targets[0]
@@ -133,8 +133,6 @@ def test_migration_transfers_the_kv_cache_and_sidecars_give_shadow_decisions(sec
         return any(read_metric(secure_stack, worker, 'roost_state_fetches_total{result="fetched"}') for worker in WORKERS) or None
 
     eventually(kv_cache_was_transferred, what="a stream resumed from its KV cache")
-    compared = 'roost_decisions_compared_total{result="priced"}'
-    eventually(lambda: read_metric(secure_stack, "coordinator", compared) or None, what="a shadow decision")
 
 
 def test_no_service_can_read_anothers_key(secure_stack: Stack) -> None:

@@ -109,27 +109,6 @@ roost_view_version 3.0
 roost_workers_wanted 1.0
 # TYPE roost_pool_workers_wanted gauge
 roost_pool_workers_wanted{pool="worker"} 1.0
-# TYPE roost_decision_regret_seconds histogram
-roost_decision_regret_seconds_bucket{le="0.001"} 0.0
-roost_decision_regret_seconds_bucket{le="0.01"} 0.0
-roost_decision_regret_seconds_bucket{le="0.05"} 0.0
-roost_decision_regret_seconds_bucket{le="0.1"} 0.0
-roost_decision_regret_seconds_bucket{le="0.25"} 1.0
-roost_decision_regret_seconds_bucket{le="0.5"} 1.0
-roost_decision_regret_seconds_bucket{le="1.0"} 1.0
-roost_decision_regret_seconds_bucket{le="2.5"} 1.0
-roost_decision_regret_seconds_bucket{le="5.0"} 1.0
-roost_decision_regret_seconds_bucket{le="10.0"} 1.0
-roost_decision_regret_seconds_bucket{le="30.0"} 1.0
-roost_decision_regret_seconds_bucket{le="60.0"} 1.0
-roost_decision_regret_seconds_bucket{le="300.0"} 1.0
-roost_decision_regret_seconds_bucket{le="+Inf"} 1.0
-roost_decision_regret_seconds_count 1.0
-roost_decision_regret_seconds_sum 0.25
-# TYPE roost_decisions_compared_total counter
-roost_decisions_compared_total{result="priced"} 1.0
-roost_decisions_compared_total{result="unusable"} 1.0
-roost_decisions_compared_total{result="unanswered"} 1.0
 # TYPE roost_cluster_gpus gauge
 roost_cluster_gpus 0.0
 # TYPE roost_cluster_gpu_bytes gauge
@@ -168,9 +147,6 @@ def test_the_exposition_is_as_documented() -> None:
             raise ended_with
     with metrics.counting_superseded():
         pass
-    metrics.compared(0.25)
-    metrics.compared(None)
-    metrics.record_failed_comparison()
     metrics.commands.record_command("load_model", "done")
     metrics.commands.record_command("drain", WorkerUnreachable("worker-1", "it is gone"))
     metrics.measure(decider, 2.0)

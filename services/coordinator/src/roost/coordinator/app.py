@@ -31,7 +31,6 @@ from roost.coordinator.reachability import Reachability
 from roost.coordinator.relay import ConnectionRelay
 from roost.coordinator.servicer import CoordinatorServicer
 from roost.coordinator.settings import CoordinatorSettings
-from roost.coordinator.shadow_decisions import ShadowDecisions
 from roost.coordinator.worker_events import NAME, LivenessObserver, WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.placement.config import SchedulerConfig
@@ -127,7 +126,6 @@ async def coordinator(
                     parts.dispatcher.run(parts.streams),
                     parts.connections.forget_removed(),
                     _update_health(server, stop, parts, WARMUP_S if warmup_s is None else warmup_s, is_alone=settings.is_alone),
-                    parts.shadow_decisions.run(),
                     parts.config.run(is_alone=settings.is_alone),
                     parts.admin.run(),
                     complete_pulls(parts.config, events.shell.view),
@@ -174,7 +172,6 @@ class _Parts:
     catalogue: SchedulerCatalogue
     leadership: Leadership
     console_source: SchedulerConsoleSource
-    shadow_decisions: ShadowDecisions
     config: ClusterConfig
     admin: ConfigServicer
     records: RecordsServicer
@@ -269,7 +266,6 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         GatewayHub(stop, first_sidecars, is_coordinator=True, probes=reachability).binding,
     )
     console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL, metrics)
-    shadow_decisions = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
     return _Parts(
         events,
         streams,
@@ -279,7 +275,6 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         catalogue,
         leadership,
         console_source,
-        shadow_decisions,
         cluster_config,
         admin,
         records,

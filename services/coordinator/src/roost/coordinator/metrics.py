@@ -2,9 +2,8 @@
 
 import contextlib
 from collections.abc import Iterator
-from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from roost.cluster.errors import WorkerSuperseded
 from roost.cluster.worker_state import Liveness
@@ -13,8 +12,6 @@ from roost.placement.decider import Decider
 from roost.scheduler.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
 from roost.scheduler.problem_metrics import ProblemMetrics
 from roost.service.telemetry.collectors import SnapshotGauge
-
-REGRET_BUCKETS_S: Final = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)  # the range of request wait times
 
 
 class CoordinatorMetrics(DecisionMetrics):
@@ -42,19 +39,6 @@ class CoordinatorMetrics(DecisionMetrics):
             "roost_pool_workers_wanted", "The same for the workers named POOL-NUMBER, such as one StatefulSet's pods.", ["pool"], registry
         )
         self._wanted = WorkersWanted()
-        self._regret = Histogram(
-            "roost_decision_regret_seconds",
-            "Expected extra cost of a sidecar's choice over the coordinator's, for sampled requests.",
-            buckets=REGRET_BUCKETS_S,
-            registry=registry,
-        )
-        compared = Counter(
-            "roost_decisions_compared",
-            "Sampled requests also sent to a sidecar, by result: priced, unusable (it chose an ineligible worker) or unanswered.",
-            ["result"],
-            registry=registry,
-        )
-        self._compared = {result: compared.labels(result) for result in ("priced", "unusable", "unanswered")}
         self._gpus = ClusterGpuMetrics(registry)
         self._problems = ProblemMetrics(registry)
         self.commands = CommandMetrics(registry)
@@ -64,19 +48,6 @@ class CoordinatorMetrics(DecisionMetrics):
 
     def record_report(self, *, is_accepted: bool) -> None:
         (self._accepted_reports if is_accepted else self._stale_reports).inc()
-
-    def compared(self, regret_s: float | None) -> None:
-        """Record how much slower a gossip sidecar's choice of worker is expected to be than the coordinator's, for a sampled request.
-
-        `regret_s` is in seconds, or None if the sidecar chose a worker that cannot serve the request.
-        """
-        self._compared["unusable" if regret_s is None else "priced"].inc()
-        if regret_s is not None:
-            self._regret.observe(regret_s)
-
-    def record_failed_comparison(self) -> None:
-        """Count a sampled request for which the coordinator's choice of worker could not be compared with a gossip sidecar's."""
-        self._compared["unanswered"].inc()
 
     def record_invalid_report(self) -> None:
         """Count a worker state report that was rejected as invalid."""

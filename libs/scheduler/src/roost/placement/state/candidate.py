@@ -364,14 +364,6 @@ class Candidate:
             return []
         return [each for each in self.statuses if not (each.is_ready or each.name in self.fetching or each.gives_way)]
 
-    def detached_copy(self) -> Candidate:
-        """Return a copy of this worker for what-if cost estimates. Values cached on the copy cannot affect real decisions."""
-        other = Candidate(self.entry, self.reserved, self._host, self.number)
-        other.ready, other.loading, other.ready_since = self.ready, self.loading, self.ready_since
-        other.group = self.group
-        other._further_ready_since = dict(self._further_ready_since)
-        return other
-
     # --- cached derived values ---
 
     def cache_service_time(self, seconds: float) -> float:
