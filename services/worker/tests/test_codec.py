@@ -5,16 +5,11 @@ from one_call import forward_request, text_request
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import CacheResult
+from roost.flow.stream_events import Phase, Progress
 from roost.v1 import worker_pb2
-from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
 from roost.worker.requests.generation import UNKNOWN_REASON, AcceptedEvent, CompletedEvent, Generated, PhaseTimes, StartedEvent
-from roost.worker.rpc.codec import (
-    forward_request_from_wire,
-    generated_from_wire,
-    generation_event_to_wire,
-    request_status_to_wire,
-)
+from roost.worker.rpc.codec import forward_request_from_wire, generated_from_wire, generation_event_to_wire
 
 
 def test_an_absent_policy_is_fast_and_an_unknown_one_is_rejected() -> None:
@@ -43,7 +38,7 @@ def test_generation_status_events_are_encoded() -> None:
     completed = CompletedEvent(FinishReason.STOP, 1, 2, PhaseTimes(0.0, 0.0, 0.0, 0.0), CacheResult.HIT, resumes=2)
     completion = generation_event_to_wire(completed).completion
     assert (completion.resumes, completion.exactness) == (2, worker_pb2.EXACTNESS_EXACT)
-    progress = request_status_to_wire(RequestStatus(GenerationPhase.LOADING, fraction=0.25, eta_s=3.0)).progress
+    progress = generation_event_to_wire(Progress(Phase.LOADING, fraction=0.25, eta_s=3.0)).progress
     assert progress == worker_pb2.Progress(phase=worker_pb2.GENERATION_PHASE_LOADING, fraction=0.25, eta_s=3.0)
 
 

@@ -19,11 +19,11 @@ from structlog.testing import capture_logs
 
 from roost.cluster.errors import EngineFailed, HandedOver
 from roost.cluster.replica import Replica
+from roost.flow.stream_events import Phase
 from roost.relay.deltas import JoinedResponse
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.core.cache.residency import Cause
-from roost.worker.core.request_status import GenerationPhase
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of
 from roost.worker.engines.slots import claims, pool
 from roost.worker.engines.upstream.client import UpstreamClient
@@ -252,7 +252,7 @@ async def test_agents_that_start_during_a_call_get_one_restart_after_it_and_keep
             await eventually(lambda: len(waiting(running)) == 3)
             await Chat(running, max_tokens=1).task
             assert (agents[0].task.done(), running.runtime.core.loads) == (False, 1)
-            assert running.runtime.request_status(agents[1].progress).phase is GenerationPhase.QUEUED
+            assert running.runtime.request_status(agents[1].progress).phase is Phase.QUEUED
             meter.set_pace(0)
             assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 4
         assert running.runtime.core.loads == 2
@@ -368,7 +368,7 @@ async def test_the_time_of_a_held_call_counts_as_decoding(tmp_path, meter, monke
         request = text_request(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=True))
         monkeypatch.setattr(progress, "token", lambda *_: 0)  # as if nothing had been sent before the caller left
         _ = [event async for event in run_on(running.runtime, request, progress)]
-    assert progress.running_status(0.0).phase is GenerationPhase.DECODE
+    assert progress.running_status(0.0).phase is Phase.DECODE
 
 
 async def test_a_stream_that_cannot_pause_does_not_start_on_a_server_that_is_about_to_restart(tmp_path, small_start, monkeypatch):

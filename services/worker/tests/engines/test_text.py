@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.worker.engines.interface import GeneratedToken
-from roost.worker.engines.text import StopFilter, TokenEmitter
+from roost.worker.engines.text import StopFilter
 
 PIECES = st.lists(st.text(alphabet="ab", max_size=3), max_size=12)
 STOPS = st.lists(st.text(alphabet="ab", min_size=1, max_size=4), max_size=3)
@@ -60,15 +60,15 @@ def test_a_possible_stop_string_prefix_is_held_until_it_is_ruled_out() -> None:
 @given(PIECES, STOPS, st.integers(0, 12))
 def test_resumed_text_continues_without_duplicates(pieces: list[str], stops: list[str], cut: int) -> None:
     tokens = [GeneratedToken(number, piece) for number, piece in enumerate(pieces)]
-    whole = emitted_by(TokenEmitter(stops), tokens)
+    whole = emitted_by(StopFilter(stops), tokens)
     cut = min(cut, len(whole))
-    resumed = TokenEmitter(stops)
+    resumed = StopFilter(stops)
     for token in tokens[:cut]:
         resumed.push_replayed(token)
     assert emitted_by(resumed, tokens[cut:]) == whole[cut:]
 
 
-def emitted_by(emitter: TokenEmitter, tokens: list[GeneratedToken]) -> list[GeneratedToken]:
+def emitted_by(emitter: StopFilter, tokens: list[GeneratedToken]) -> list[GeneratedToken]:
     emitted: list[GeneratedToken] = []
     for token in tokens:
         if emitter.is_stopped:
@@ -78,7 +78,7 @@ def emitted_by(emitter: TokenEmitter, tokens: list[GeneratedToken]) -> list[Gene
 
 
 def test_a_stop_string_may_begin_in_resumed_text() -> None:
-    emitter = TokenEmitter(["END"])
+    emitter = StopFilter(["END"])
     emitter.push_replayed(GeneratedToken(-1, "some text, E"))
     assert emitter.push(GeneratedToken(1, "ND and more")) == []
     assert emitter.is_stopped

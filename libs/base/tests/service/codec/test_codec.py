@@ -12,6 +12,7 @@ from roost.cluster.decision import Action, Decision, Move
 from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import MAX_BLOCKS
 from roost.cluster.request import PlacementRequest, Tenant
+from roost.cluster.values import attributes
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (
     MAX_DURATION_S,
@@ -30,7 +31,7 @@ from roost.cluster.worker_state import (
 from roost.placement.placer import Placer
 from roost.scheduler.state_codec import SchedulerState, cluster_state_to_wire
 from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
-from roost.service.codec.decisions import decision_from_wire, decision_to_wire, request_from_wire, request_to_wire
+from roost.service.codec.decisions import ACTION_OF, decision_to_wire, request_from_wire, request_to_wire
 from roost.service.codec.workers import state_from_wire, state_to_wire
 from roost.v1 import messages_pb2, scheduler_pb2
 
@@ -117,9 +118,12 @@ def test_a_request_survives_a_round_trip(request: PlacementRequest) -> None:
 
 
 @given(DECISIONS, st.sampled_from([scheduler_pb2.PLANE_CENTRAL, scheduler_pb2.PLANE_GOSSIP]))
-def test_a_decision_survives_a_round_trip(decision: Decision, plane: scheduler_pb2.Plane.ValueType) -> None:
+def test_a_decision_arrives_whole(decision: Decision, plane: scheduler_pb2.Plane.ValueType) -> None:
     wire = scheduler_pb2.ScheduleResponse.FromString(decision_to_wire(decision, plane).SerializeToString())
-    assert decision_from_wire(wire) == decision
+    same = ("decision_id", "request_id", "worker_id", "worker_address", "reason", "view_age_s", "policy", "waited_for_load")
+    assert attributes(wire, *same) == attributes(decision, *same)
+    assert (ACTION_OF[wire.action], wire.estimated_wait_time) == (decision.action, decision.estimated_wait_s)
+    assert tuple(Move(move.model, move.requests, move.to_worker_id) for move in wire.moves) == decision.moves
     assert wire.plane == plane
 
 

@@ -24,12 +24,13 @@ import structlog
 
 from roost.cluster.errors import RoostError, WorkerUnreachable
 from roost.cluster.request import PlacementRequest
-from roost.service.codec.decisions import decision_from_wire, request_to_wire
+from roost.cluster.values import copy_as
+from roost.service.codec.decisions import request_to_wire
 from roost.service.errors import from_rpc_error
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.settings import parse_settings
-from roost.v1 import scheduler_pb2_grpc
+from roost.v1 import scheduler_pb2, scheduler_pb2_grpc
 from roost.worker.app import RunningWorker, worker
 from roost.worker.execution.runtime import LoadResult
 from roost.worker.settings import WorkerSettings
@@ -156,18 +157,7 @@ class WorkerNode:
                 response = await scheduler_pb2_grpc.SchedulerStub(channel).Schedule(request_to_wire(request), timeout=timeout_s)
             except grpc.aio.AioRpcError as error:
                 raise from_rpc_error(error) from None
-        decision = decision_from_wire(response)
-        return ScheduleResult(
-            request_id=decision.request_id,
-            worker_id=decision.worker_id,
-            action=Action[decision.action.name],
-            estimated_wait_time=decision.estimated_wait_s,
-            reason=decision.reason,
-            worker_address=decision.worker_address,
-            view_age_s=decision.view_age_s,
-            decision_id=decision.decision_id,
-            policy=decision.policy,
-        )
+        return copy_as(ScheduleResult, response, action=Action[scheduler_pb2.Action.Name(response.action).removeprefix("ACTION_")])
 
     def _require_started(self) -> _WorkerThread:
         if self._worker_thread is None:

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from roost.cluster.decision import Action, Decision, Move
+from roost.cluster.decision import Action, Decision
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.groups import MAX_MEMBERS
 from roost.cluster.names import check_model_name, check_priority, check_worker_name
 from roost.cluster.prefix import TextBytes
-from roost.cluster.replica import replicas_from_wire, replicas_to_wire
+from roost.cluster.replica import replicas_to_wire
 from roost.cluster.request import MAX_EXCLUDED, NO_WORKERS, LastWorker, PlacementRequest, Tenant
 from roost.service.codec.lengths import check_length
 from roost.v1 import messages_pb2, scheduler_pb2, worker_pb2
@@ -142,30 +142,3 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
     for move in decision.moves:
         wire.moves.add(model=move.model, requests=move.requests, to_worker_id=move.to)
     return False
-
-
-def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
-    """Decode a decision. Raises InvalidField for an unknown action."""
-    action = ACTION_OF.get(wire.action)
-    if action is None:
-        raise InvalidField("action", f"{wire.action} is not one of SERVE, COLD_START, MIGRATE")
-    return Decision(
-        decision_id=wire.decision_id,
-        request_id=wire.request_id,
-        worker_id=wire.worker_id,
-        worker_address=wire.worker_address,
-        worker_peer_address=wire.worker_peer_address,
-        action=action,
-        estimated_wait_s=wire.estimated_wait_time,
-        reason=wire.reason,
-        view_age_s=wire.view_age_s,
-        policy=wire.policy,
-        waited_for_load=wire.waited_for_load,
-        moves=tuple(Move(move.model, move.requests, move.to_worker_id) for move in wire.moves),
-        spare_copies=replicas_from_wire(wire.spare_copies),
-        model=wire.model,
-        has_fallback=wire.has_fallback,
-        cache_peer=wire.cache_peer,
-        short_context_tokens=wire.short_context_tokens,
-        replica=wire.replica,
-    )

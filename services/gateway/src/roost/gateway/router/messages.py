@@ -9,7 +9,6 @@ from roost.cluster.decision import Action
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import MAX_WAITED_S
 from roost.cluster.names import check_model_name
-from roost.cluster.worker_state import CacheResult
 from roost.flow.effects import CallWorker, Pause
 from roost.flow.stream_events import (
     Accepted,
@@ -26,7 +25,8 @@ from roost.flow.stream_events import (
 )
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.stream_rules import Mobility, mobility_of
-from roost.v1 import messages_pb2, worker_pb2
+from roost.service.codec.workers import CACHE_RESULT_OF
+from roost.v1 import worker_pb2
 
 MAX_INT32: Final = 2**31 - 1
 # The options that are fields of the envelope as they are.
@@ -36,11 +36,6 @@ _WIRE_OPTIONS: Final = frozenset(
         "tenant_weight", "traceparent",
     }
 )  # fmt: skip
-_CACHE_RESULTS = {
-    messages_pb2.CACHE_RESULT_HIT: CacheResult.HIT,
-    messages_pb2.CACHE_RESULT_COLD_START: CacheResult.COLD_START,
-    messages_pb2.CACHE_RESULT_JOIN: CacheResult.JOIN,
-}
 _PHASES = {
     worker_pb2.GENERATION_PHASE_QUEUED: Phase.QUEUED,
     worker_pb2.GENERATION_PHASE_LOADING: Phase.LOADING,
@@ -225,7 +220,7 @@ def _accepted_from_wire(wire: worker_pb2.GenerationAccepted) -> Accepted:
     return Accepted(
         wire.request_id,
         wire.worker_id,
-        _CACHE_RESULTS.get(wire.cache_result),
+        CACHE_RESULT_OF.get(wire.cache_result),
         wire.queue_position,
         wire.fingerprint,
         wire.model,
@@ -248,7 +243,7 @@ def _completed_from_wire(wire: worker_pb2.Completion) -> Completed:
         finish_reason=_FINISH_REASONS.get(wire.finish_reason, FinishReason.UNKNOWN),
         usage=Usage(wire.usage.prompt_tokens, wire.usage.completion_tokens, wire.usage.cached_tokens, wire.usage.is_estimate),
         timings=Timings(wire.timings.queued_s, wire.timings.load_s, wire.timings.prefill_s, wire.timings.decode_s),
-        cache=_CACHE_RESULTS.get(wire.cache_result),
+        cache=CACHE_RESULT_OF.get(wire.cache_result),
         resumes=wire.resumes,
         exactness=_EXACTNESS.get(wire.exactness, Exactness.UNKNOWN),
         approximate_because=wire.approximate_because,

@@ -5,7 +5,6 @@ it turns a prompt into tokens itself. Loading and closing never block the event 
 Closing a generation's async generator early frees its resources within one token.
 """
 
-import enum
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
 from typing import Final, Protocol, runtime_checkable
@@ -13,6 +12,7 @@ from typing import Final, Protocol, runtime_checkable
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.worker_state import PromptCacheMiss
+from roost.flow.stream_events import FinishReason, ResumePolicy
 from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
 from roost.worker.byte_chunks import ByteChunks
@@ -32,23 +32,6 @@ NO_EMBEDDINGS: Final = (
     "cannot be embedded by this model: use an embedding model on an OpenAI-compatible server, or a GGUF file that is not a reranker on "
     "the llama-server engine"
 )
-
-
-class FinishReason(enum.Enum):
-    """Why a generation ended."""
-
-    STOP = "stop"
-    LENGTH = "length"
-    TOOL_CALLS = "tool_calls"
-    CONTENT_FILTER = "content_filter"
-
-
-class ResumePolicy(enum.Enum):
-    """The trade-off between exactness and speed when a generation is resumed. See ResumePolicy in worker.proto."""
-
-    EXACT = "exact"
-    FAST = "fast"
-    NEVER = "never"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

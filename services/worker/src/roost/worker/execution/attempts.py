@@ -13,6 +13,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, NotServedHere, RoostError
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
+from roost.flow.stream_events import FinishReason
 from roost.relay.messages import HttpChunk
 from roost.service.telemetry.logs import get_logger
 from roost.worker.context.overflow import is_cache_full
@@ -23,17 +24,7 @@ from roost.worker.core.memory.options import STEP_TOKENS, CacheNeed
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.adapter_model import AdapterModel
-from roost.worker.engines.interface import (
-    Exported,
-    Finished,
-    FinishReason,
-    LoadedModel,
-    Paused,
-    PrefillDone,
-    PrefillProgress,
-    Resume,
-    Stalled,
-)
+from roost.worker.engines.interface import Exported, Finished, LoadedModel, Paused, PrefillDone, PrefillProgress, Resume, Stalled
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.execution.cache_user import JobCacheUser

@@ -18,10 +18,11 @@ from roost.cluster.errors import (
 )
 from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.prefix import TextBytes
+from roost.flow.stream_events import Phase, Progress
 from roost.relay.routes import input_bytes_of
 from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job, OpenPrompt
-from roost.worker.core.request_status import RequestStatus, waiting_status
+from roost.worker.core.request_status import waiting_status
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.interface import (
     Exported,
@@ -35,7 +36,7 @@ from roost.worker.execution.stream_recorder import StreamRecorder
 from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.requests.generation import AcceptedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
+from roost.worker.requests.generation import AcceptedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.progress import RequestProgress, ToolCallFinder, step_of
 
 
@@ -127,7 +128,7 @@ class RequestRunner:
             self._core.begin_turn(job, origin.turn, request.hashes, self._clock())
             self._driver.dispatch()
             if is_waiting:
-                yield DequeuedEvent()
+                yield Progress(Phase.PREFILL)
             async with aclosing(self._attempts.stream(run, state)) as events:
                 async for event in events:
                     yield event
@@ -163,10 +164,10 @@ class RequestRunner:
             return "cancelled"
         return "failed"
 
-    def request_status(self, progress: RequestProgress) -> RequestStatus | None:
-        """Return a request's phase and progress, or None before it is accepted."""
+    def request_status(self, progress: RequestProgress) -> Progress:
+        """Return a request's phase and progress. The phase is unknown until it is accepted."""
         if progress.job is None:
-            return None
+            return Progress(Phase.UNKNOWN)
         now = self._clock()
         return progress.running_status(now) or waiting_status(self._core, progress.job, now)
 

@@ -13,9 +13,10 @@ from roost.cluster.replica import MAX_REPLICAS_PER_WORKER, Replica
 from roost.cluster.request import Tenant
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
+from roost.flow.stream_events import FinishReason, Progress, ResumePolicy
 from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
 from roost.worker.core.outbox import MAX_DECISION_ID
-from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy
+from roost.worker.engines.interface import Resume
 from roost.worker.engines.upstream.slots import RequestOrigin
 
 MAX_TOKENS: Final = 1_048_576  # covers the longest context windows
@@ -234,9 +235,4 @@ class CompletedEvent:
     is_estimate: bool = field(default=False, compare=False)
 
 
-@dataclass(frozen=True, slots=True)
-class DequeuedEvent:
-    """Event: a request with `reports_start` has left the queue."""
-
-
-GenerationEvent = AcceptedEvent | DequeuedEvent | StartedEvent | HttpChunk | CompletedEvent
+GenerationEvent = AcceptedEvent | Progress | StartedEvent | HttpChunk | CompletedEvent

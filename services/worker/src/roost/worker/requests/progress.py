@@ -5,10 +5,11 @@ from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.worker_state import PromptCacheUse
+from roost.flow.stream_events import FinishReason, Phase, Progress
 from roost.worker.core.agent_tasks import TaskStep
 from roost.worker.core.jobs import Job
-from roost.worker.core.request_status import GenerationPhase, RequestStatus, prefill_status
-from roost.worker.engines.interface import FinishReason, PrefillDone
+from roost.worker.core.request_status import prefill_status
+from roost.worker.engines.interface import PrefillDone
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.requests.generation import PhaseTimes
 
@@ -109,13 +110,13 @@ class RequestProgress:
         self.tokens += count
         return self.tokens - count
 
-    def running_status(self, now: float) -> RequestStatus | None:
+    def running_status(self, now: float) -> Progress | None:
         """Return whether the request is decoding or how far its prefill is, or None if it is still queued."""
         started_at = self._started_at()
         if started_at is None:
             return None
         if self._first_at is not None or self._decoding_at is not None:
-            return RequestStatus(GenerationPhase.DECODE)
+            return Progress(Phase.DECODE)
         return prefill_status(self._prefilled, self._prefill_total, now - started_at)
 
     def _started_at(self) -> float | None:

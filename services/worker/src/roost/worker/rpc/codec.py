@@ -6,17 +6,15 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.prefix import NO_HASHES, PromptHashes, TextBytes
 from roost.cluster.replica import victims_from_wire
-from roost.cluster.worker_state import CacheResult
+from roost.flow.stream_events import FinishReason, Phase, Progress, ResumePolicy
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.v1 import messages_pb2, worker_pb2
-from roost.worker.core.request_status import GenerationPhase, RequestStatus
-from roost.worker.engines.interface import FinishReason, ResumePolicy
+from roost.service.codec.workers import CACHE_RESULTS
+from roost.v1 import worker_pb2
 from roost.worker.requests.generation import (
     NOTHING_GENERATED,
     UNKNOWN_REASON,
     AcceptedEvent,
     CompletedEvent,
-    DequeuedEvent,
     Generated,
     GenerationEvent,
     GenerationRequest,
@@ -25,12 +23,8 @@ from roost.worker.requests.generation import (
 )
 from roost.worker.requests.tenancy import TenantShare, scoped_caller
 
-CACHE_RESULTS = {
-    CacheResult.HIT: messages_pb2.CACHE_RESULT_HIT,
-    CacheResult.COLD_START: messages_pb2.CACHE_RESULT_COLD_START,
-    CacheResult.JOIN: messages_pb2.CACHE_RESULT_JOIN,
-}
 FINISH_REASONS = {
+    FinishReason.UNKNOWN: worker_pb2.FINISH_REASON_UNSPECIFIED,
     FinishReason.STOP: worker_pb2.FINISH_REASON_STOP,
     FinishReason.LENGTH: worker_pb2.FINISH_REASON_LENGTH,
     FinishReason.TOOL_CALLS: worker_pb2.FINISH_REASON_TOOL_CALLS,
@@ -43,10 +37,11 @@ RESUME_POLICIES = {
     ResumePolicy.NEVER: worker_pb2.RESUME_POLICY_NEVER,
 }
 GENERATION_PHASES = {
-    GenerationPhase.QUEUED: worker_pb2.GENERATION_PHASE_QUEUED,
-    GenerationPhase.LOADING: worker_pb2.GENERATION_PHASE_LOADING,
-    GenerationPhase.PREFILL: worker_pb2.GENERATION_PHASE_PREFILL,
-    GenerationPhase.DECODE: worker_pb2.GENERATION_PHASE_DECODE,
+    Phase.UNKNOWN: worker_pb2.GENERATION_PHASE_UNSPECIFIED,
+    Phase.QUEUED: worker_pb2.GENERATION_PHASE_QUEUED,
+    Phase.LOADING: worker_pb2.GENERATION_PHASE_LOADING,
+    Phase.PREFILL: worker_pb2.GENERATION_PHASE_PREFILL,
+    Phase.DECODE: worker_pb2.GENERATION_PHASE_DECODE,
 }
 _POLICIES_FROM_WIRE: Mapping[worker_pb2.ResumePolicy.ValueType, ResumePolicy] = {
     worker_pb2.RESUME_POLICY_UNSPECIFIED: ResumePolicy.FAST,
@@ -68,39 +63,34 @@ def forward_request_from_wire(
         http.tenant_priority = share.priority
     if wire.forwards_priority:
         http.server_priority = wire.envelope.priority if share is None else share.priority
-    return _with_envelope(http, wire.envelope, share, owner, has_had_keys=has_had_keys)
-
-
-def _with_envelope(
-    http: HttpRequest, wire: worker_pb2.RequestEnvelope, share: TenantShare | None, owner: str, *, has_had_keys: bool
-) -> GenerationRequest:
+    envelope = wire.envelope
     return GenerationRequest(
-        model=wire.model,
-        request_id=wire.request_id,
-        priority=wire.priority if share is None else share.priority,
+        model=envelope.model,
+        request_id=envelope.request_id,
+        priority=envelope.priority if share is None else share.priority,
         tenant=None if share is None else share.tenant,
         owner=owner,
         cluster_has_had_keys=has_had_keys,
         requested_priority=0 if share is None else share.requested_priority,
-        max_tokens=wire.max_tokens,
-        decision_id=wire.decision_id,
-        waited_s=wire.waited_s,
-        time_left_s=wire.time_left_s,
-        waited_for_load=wire.waited_for_load,
-        spare_copies=victims_from_wire(wire.spare_copies, "spare_copies") if wire.spare_copies else (),
-        cache_peer=wire.cache_peer,
-        replica=wire.replica,
-        starts_replica=wire.starts_replica,
-        hashes=PromptHashes(tuple(wire.prefix_blocks[:]), TextBytes(wire.prefix_bytes)) if wire.prefix_bytes else NO_HASHES,
-        session=wire.session,
-        generated=generated_from_wire(wire.generated) if wire.HasField("generated") else NOTHING_GENERATED,
-        generation_id=wire.generation_id,
-        attempt=wire.attempt,
-        resume_policy=_policy_from_wire(wire.resume_policy),
-        caller=scoped_caller(wire.caller),
-        reports_start=wire.reports_start,
-        reports_acceptance=wire.reports_acceptance,
-        is_background=wire.background or (share is not None and share.is_background),
+        max_tokens=envelope.max_tokens,
+        decision_id=envelope.decision_id,
+        waited_s=envelope.waited_s,
+        time_left_s=envelope.time_left_s,
+        waited_for_load=envelope.waited_for_load,
+        spare_copies=victims_from_wire(envelope.spare_copies, "spare_copies") if envelope.spare_copies else (),
+        cache_peer=envelope.cache_peer,
+        replica=envelope.replica,
+        starts_replica=envelope.starts_replica,
+        hashes=PromptHashes(tuple(envelope.prefix_blocks[:]), TextBytes(envelope.prefix_bytes)) if envelope.prefix_bytes else NO_HASHES,
+        session=envelope.session,
+        generated=generated_from_wire(envelope.generated) if envelope.HasField("generated") else NOTHING_GENERATED,
+        generation_id=envelope.generation_id,
+        attempt=envelope.attempt,
+        resume_policy=_policy_from_wire(envelope.resume_policy),
+        caller=scoped_caller(envelope.caller),
+        reports_start=envelope.reports_start,
+        reports_acceptance=envelope.reports_acceptance,
+        is_background=envelope.background or (share is not None and share.is_background),
         http=http,
     )
 
@@ -145,8 +135,8 @@ def generation_event_to_wire(event: GenerationEvent) -> worker_pb2.ForwardRespon
             return response
         case AcceptedEvent():
             return worker_pb2.ForwardResponse(accepted=_accepted_to_wire(event))
-        case DequeuedEvent():
-            return request_status_to_wire(RequestStatus(GenerationPhase.PREFILL))
+        case Progress():
+            return worker_pb2.ForwardResponse(progress=_progress_to_wire(event))
         case StartedEvent(fingerprint, because):
             started = worker_pb2.GenerationStarted(fingerprint=fingerprint, exactness=_exactness(because), approximate_because=because)
             return worker_pb2.ForwardResponse(started=started)
@@ -154,8 +144,8 @@ def generation_event_to_wire(event: GenerationEvent) -> worker_pb2.ForwardRespon
             return worker_pb2.ForwardResponse(completion=_completion_to_wire(event))
 
 
-def request_status_to_wire(status: RequestStatus) -> worker_pb2.ForwardResponse:
-    progress = worker_pb2.Progress(
+def _progress_to_wire(status: Progress) -> worker_pb2.Progress:
+    return worker_pb2.Progress(
         phase=GENERATION_PHASES[status.phase],
         ahead=status.ahead,
         fraction=status.fraction,
@@ -163,7 +153,6 @@ def request_status_to_wire(status: RequestStatus) -> worker_pb2.ForwardResponse:
         fetched_bytes=status.fetched_bytes,
         fetch_total_bytes=status.fetch_total_bytes,
     )
-    return worker_pb2.ForwardResponse(progress=progress)
 
 
 def _exactness(approximate_because: str) -> worker_pb2.Exactness.ValueType:

@@ -26,7 +26,7 @@ from roost.worker.execution.runtime import Runtime
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.progress import RequestProgress
-from roost.worker.rpc.codec import generation_event_to_wire, request_status_to_wire
+from roost.worker.rpc.codec import generation_event_to_wire
 from roost.worker.rpc.held_output import HeldOutput
 from roost.worker.timeouts import scaled_timeout
 
@@ -228,10 +228,7 @@ class Deliveries:
                     delivery.abort(ReaderStalled(now - delivery.writing_since))
             elif now - delivery.last_write_at >= PROGRESS_INTERVAL_S:
                 status = self._runtime.request_status(delivery.progress)
-                if status is not None:
-                    delivery.write_in_background(request_status_to_wire(status), tasks)
-                else:  # it is not accepted yet
-                    delivery.write_in_background(Response(progress=worker_pb2.Progress()), tasks)
+                delivery.write_in_background(generation_event_to_wire(status), tasks)
 
     def _migrate(self, delivery: Delivery, now: float) -> None:
         """Move a response stream to another worker. First try to export its KV cache, if the engine can and the client is reading."""

@@ -10,10 +10,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final, Protocol
 
 from roost.cluster.errors import RoostError
+from roost.flow.stream_events import Progress, ResumePolicy
 from roost.relay.messages import HttpChunk
-from roost.worker.engines.interface import Exported, ResumePolicy
+from roost.worker.engines.interface import Exported
 from roost.worker.execution.runtime import Runtime
-from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
+from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.progress import RequestProgress
 
 MAX_HELD_BYTES: Final = 64_000_000  # of all responses together, about 200,000 streamed tokens
@@ -60,7 +61,7 @@ class HeldOutput:
         may_flow, tokens = _may_be_continued(stream.request), 0
         try:
             async for event in events:
-                if not stream.is_holding or isinstance(event, AcceptedEvent | DequeuedEvent | Exported):
+                if not stream.is_holding or isinstance(event, AcceptedEvent | Progress | Exported):
                     yield event
                     continue
                 held.append((event, self._size_of(event)))

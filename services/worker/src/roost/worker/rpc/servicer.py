@@ -14,7 +14,7 @@ from roost.cluster.names import check_model_name
 from roost.scheduler.admin.codec import grace_from_wire
 from roost.service.auth.callers import caller_name
 from roost.service.codec.catalogue import catalogue_model_to_wire
-from roost.service.codec.workers import model_to_wire, state_to_wire
+from roost.service.codec.workers import CACHE_RESULTS, model_to_wire, state_to_wire
 from roost.service.process.request_memory import RequestMemory
 from roost.service.telemetry.tracing import Spans
 from roost.v1 import worker_pb2, worker_pb2_grpc
@@ -27,7 +27,7 @@ from roost.worker.hosting.model_history import commanded_by
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.tenancy import TenantResolver, scoped_caller
-from roost.worker.rpc.codec import CACHE_RESULTS, forward_request_from_wire, generation_id_from_wire
+from roost.worker.rpc.codec import forward_request_from_wire, generation_id_from_wire
 from roost.worker.rpc.delivery import Deliveries, Write
 from roost.worker.rpc.spans import generation_spans
 

@@ -1,7 +1,7 @@
 """Run HTTP requests on one model server: take a slot, call, relay the response, report stalls, and export, pause or retry."""
 
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -14,6 +14,7 @@ from roost.cluster.fingerprints import describe_mismatch
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
+from roost.flow.stream_events import FinishReason
 from roost.relay.deltas import JoinedResponse
 from roost.relay.json_fields import value_of
 from roost.relay.messages import MAX_RESPONSE_BYTES, PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, HttpRequest, header_of, in_chunks
@@ -37,30 +38,20 @@ from roost.worker.engines.forward.server_quirks import (
     salt_fields,
     tenant_priority_fields,
 )
-from roost.worker.engines.interface import (
-    NO_CHAT_TEMPLATE,
-    Events,
-    Finished,
-    FinishReason,
-    GenerationEvent,
-    Paused,
-    PrefillDone,
-    Resume,
-    Stalled,
-)
+from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Events, Finished, GenerationEvent, Paused, PrefillDone, Resume, Stalled
 from roost.worker.engines.server_request import ServerRequest, ServerTraits
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import relayed_error
-from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
 from roost.worker.engines.upstream.queries import query
 from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, prefill_s, prompt_reuse, prompt_token_s, token_count
+from roost.worker.engines.upstream.usage_trial import MAX_REMEMBERED, UsageTrial
 from roost.worker.engines.upstream.webp import may_need_png, png_fields
 
 _JSON: Final = (("content-type", "application/json; charset=utf-8"),)
 _COUNTED: Final = (Task.GENERATE, Task.EMBED, Task.RERANK)
-_FINISH_REASONS: Final = {reason.value: reason for reason in FinishReason}
+_FINISH_REASONS: Final = {reason.value: reason for reason in FinishReason if reason is not FinishReason.UNKNOWN}
 
 
 class Forwarder:
@@ -70,7 +61,7 @@ class Forwarder:
         self._spec = spec
         self._client = client
         self._traits = traits
-        self._rejected_options: defaultdict[str, RejectedOptions] = defaultdict(RejectedOptions)  # by path
+        self._rejected_usage: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=MAX_REMEMBERED))  # by path
 
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         """Proxy a request. See `Forwarding.forward`. If the server rejects an option that the worker added, retry without it."""
@@ -80,7 +71,7 @@ class Forwarder:
             resume = replace(resume, paused=None) if resume.first_index else None
         # llama.cpp ends every stream with its timings.
         added = {} if self._traits.kind is ServerKind.LLAMA_CPP else request.usage_fields()
-        trial = OptionTrial(self._rejected_options[request.route.path], added)
+        trial = UsageTrial(self._rejected_usage[request.route.path], added)
         return _Forwarded(self._spec, self._client, self._traits, request, request_id, resume, trial).run(paused)
 
 
@@ -98,7 +89,7 @@ class _Forwarded:
         request: UpstreamBody,
         request_id: str,
         resume: Resume | None,
-        trial: OptionTrial,
+        trial: UsageTrial,
     ) -> None:
         self._can_continue = request.http.can_continue and server_continues(traits.continues, request.route)
         self._began_on = None if resume is None else resume.fingerprint
@@ -186,7 +177,7 @@ class _Forwarded:
         salt: Mapping[str, object] = {}
         if traits.kind.owns_cache:
             salt = salt_fields(route, request.origin.owner, lambda name: request.field(name, object), server.cache_scope)
-        fields = {**running.adapter_fields, **quirks, **self._trial.options, **salt, **relay.request_fields}
+        fields = {**running.adapter_fields, **quirks, **self._trial.fields, **salt, **relay.request_fields}
         sent = None if self._resume is None else (self._resume.text, self._resume.first_index)
         body = request.encode(server.model, fields, sent)
         outgoing = HttpRequest(http.path, body, request.headers, http.method, http.is_stream)
@@ -308,7 +299,7 @@ class _Forwarded:
         if isinstance(relay, LlamaCompletionRelay):
             relay.echoed = [await self._text_of(prompt) for prompt in echoed_prompts(request)]
         relay = counting_all_choices(request, relay, kind)
-        relay.hides_usage = bool(self._trial.options)
+        relay.hides_usage = bool(self._trial.fields)
         if self._earlier is not None and self._prefers_rerun:
             relay.rerun = HeldRerun(self._earlier.text, is_chat=request.route is CHAT)
         return relay

@@ -10,9 +10,10 @@ import aiohttp
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
+from roost.relay.routes import MISSING_ROUTE_STATUSES
 from roost.service.http.client import HttpClient
 from roost.worker.engines.upstream.connections import error_message_of, read_text
-from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_status, is_html
+from roost.worker.engines.upstream.errors import error_for_status, is_html
 from roost.worker.engines.upstream.server import Server
 from roost.worker.timeouts import scaled_timeout
 
@@ -54,7 +55,7 @@ async def listed_model(spec: ModelSpec, server: Server, client: HttpClient) -> L
     """Check that the server responds and has the model. Return the model's entry, which is empty if the server does not list it."""
     try:
         async with scaled_timeout(server.check_timeout_s), await client.send("GET", f"{server.base_url}/models") as response:
-            if response.status in NO_SUCH_ROUTE:
+            if response.status in MISSING_ROUTE_STATUSES:
                 return ListedModel()  # the server has no model list
             await _check_status(spec, server, response)
             if is_html(response.headers.get("content-type", "")):

@@ -9,21 +9,12 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS, describe_mismatch
+from roost.flow.stream_events import FinishReason
 from roost.worker.core.published_speeds import SimulatedSpeed, estimated_tokens, speed_of
 from roost.worker.engines.cancel_scope import CancelScope, ScopeCancelled
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.interface import (
-    Exported,
-    Finished,
-    FinishReason,
-    GeneratedToken,
-    GenerationEvent,
-    KvCache,
-    PrefillDone,
-    Resume,
-    Sampling,
-)
-from roost.worker.engines.text import TokenEmitter
+from roost.worker.engines.interface import Exported, Finished, GeneratedToken, GenerationEvent, KvCache, PrefillDone, Resume, Sampling
+from roost.worker.engines.text import StopFilter
 
 MARK: Final = "[simulated]"
 MARK_ID: Final = 0
@@ -118,9 +109,9 @@ class SimulatedModel:
         prompt_tokens = self._checked_length(prompt)
         earlier = resume or Resume(0, fingerprint=self.fingerprint)
         text = SimulatedText(self._spec.name, self._seed, prompt + earlier.text, sampling)
-        emitter = TokenEmitter(sampling.stop)
+        stops = StopFilter(sampling.stop)
         if earlier.text:
-            emitter.push_replayed(GeneratedToken(-1, earlier.text))
+            stops.push_replayed(GeneratedToken(-1, earlier.text))
         self._running += 1
         timer = _StepTimer(self._spec.name, self._cancel_scope)
         state = () if earlier.state is None else earlier.state.take(self.fingerprint)
@@ -135,18 +126,18 @@ class SimulatedModel:
             because = describe_mismatch(earlier.fingerprint, self.fingerprint)
             yield PrefillDone(prompt_tokens, because, has_kv_cache, export_requests.append)
             most = min(sampling.max_tokens, self._spec.context_tokens - prompt_tokens)
-            for _ in range(earlier.first_index, 0 if emitter.is_stopped else most):
+            for _ in range(earlier.first_index, 0 if stops.is_stopped else most):
                 if export_requests:
                     yield Exported(KvCache(self.fingerprint, (_KV_CACHE,)))
                     return
                 await timer.sleep(self._speed.decode_s(self._running))
-                for token in emitter.push(text.next_token()):
+                for token in stops.push(text.next_token()):
                     yield token
-                if emitter.is_stopped:
+                if stops.is_stopped:
                     break
-            for token in emitter.flush():
+            for token in stops.flush():
                 yield token
-            yield Finished(FinishReason.STOP if emitter.is_stopped else FinishReason.LENGTH)
+            yield Finished(FinishReason.STOP if stops.is_stopped else FinishReason.LENGTH)
         finally:
             self._running -= 1
 

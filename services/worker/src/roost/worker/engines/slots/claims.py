@@ -57,7 +57,7 @@ def must_take_turns(slots: ServerSlots, claim: CacheClaim, response: SegmentedRe
     if 0 < claim.max_tokens <= claim.output_in(layout.capacity):
         return False
     if request.choices > 1 and not (request.is_native or response.has_sent or is_set(request.fields, "echo")):
-        raise NotServedHere(f"the KV cache of {slots.model} cannot hold {request.choices} choices at a time", "call Generate for each")
+        raise NotServedHere(f"the KV cache of {slots.model} cannot hold {request.choices} choices at a time", "forward each choice")
     return request.choices == 1
 
 

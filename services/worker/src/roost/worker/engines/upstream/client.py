@@ -1,4 +1,4 @@
-"""Make inference calls to one model server. `Generate`, `Forward` and embeddings are adapters over this client.
+"""Make inference calls to one model server.
 
 A server that still lists its models but sends no output may be hung or just slow. The call is then *stalled*, and its caller may fail
 over. It stays open (*parked*) for a while, so that a retry on this worker does not make the server repeat its work. To save CPU, one timer

@@ -13,7 +13,6 @@ from roost.cluster.overlong import SERVER_SAYS_TOO_LONG
 from roost.cluster.redaction import without_secrets
 from roost.relay.messages import Headers, header_of
 
-NO_SUCH_ROUTE: Final = (404, 405, 501)
 RETRY_AFTER_S: Final = 1.0  # for a busy server that sends no Retry-After
 MIN_RETRY_AFTER_S: Final = 0.1  # an error with 0 would carry no RetryInfo, which means "do not retry"
 MAX_RETRY_AFTER_S: Final = 3600.0
