@@ -2,7 +2,6 @@
 
 import datetime as dt
 import ipaddress
-import os
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,7 +20,7 @@ lazy from filelock import lock_descriptor
 from roost.cluster.errors import InvalidField
 from roost.service.auth.revocations import Cutoffs, cutoffs_text, merged, read_cutoffs, revocations_file
 from roost.service.auth.roles import Role
-from roost.service.files import PRIVATE_FOLDER, SHARED, make_folder, open_file
+from roost.service.files import PRIVATE_FOLDER, SHARED, make_folder, replace_file
 from roost.service.process.startup import CannotStart
 
 AUTHORITY: Final = "authority"
@@ -209,16 +208,6 @@ def certificate_pem(certificate: x509.Certificate) -> str:
 def utc_text(unix_s: float) -> str:
     """Format an expiry time as ISO 8601 in UTC, to the second."""
     return dt.datetime.fromtimestamp(unix_s, dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def replace_file(path: Path, text: str, mode: int) -> None:
-    """Replace a file atomically, so that neither a reader nor a power failure leaves it half written. Raises OSError."""
-    fresh = path.with_name(f".{path.name}.{os.getpid()}")
-    with os.fdopen(open_file(fresh, os.O_WRONLY | os.O_TRUNC, mode), "w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    fresh.replace(path)
 
 
 def _builder(

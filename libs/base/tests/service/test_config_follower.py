@@ -122,7 +122,7 @@ async def test_a_gateway_that_cannot_save_a_revocation_says_so_and_keeps_no_olde
     leader.offer("a", 1, "ada", "bob")
     assert not (await leader.receipts.get()).problem
     with monkeypatch.context() as disk:
-        disk.setattr(module, "replace_private", full)
+        disk.setattr(module, "replace_file", full)
         leader.offer("a", 2, "ada")
         assert ((await leader.receipts.get()).problem != "", saved(tmp_path)) == (True, None)
     assert ((await leader.receipts.get()).problem, saved(tmp_path)) == ("", ["ada"])

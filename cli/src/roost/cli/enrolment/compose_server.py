@@ -15,7 +15,7 @@ from typing import Final
 
 import typer
 
-from roost.cli.certificates import read_revocations, replace_file
+from roost.cli.certificates import read_revocations
 from roost.cli.enrolment.commands import INIT_DEFAULTS, JOIN_PORT
 from roost.cli.enrolment.first_machine import CLUSTER_FILE
 from roost.cli.enrolment.hosts import canonical_host, is_local_only
@@ -28,7 +28,7 @@ from roost.cli.runner import handle_signals, run
 from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
 from roost.service.auth.revocations import cutoffs_text, revocations_file
-from roost.service.files import SHARED
+from roost.service.files import SHARED, replace_file
 from roost.service.process.addresses import join
 from roost.service.rpc.server_tls import server_context
 from roost.service.telemetry.exposition import WORKERS_PATH

@@ -12,14 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
-from roost.cli.certificates import (
-    AUTHORITY,
-    SECRET_MODE,
-    CertificateSubject,
-    make_authority,
-    replace_file,
-    utc_text,
-)
+from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, make_authority, utc_text
 from roost.cli.enrolment.background import READY_POLL_S, keep_renewed, wait_until_ready
 from roost.cli.enrolment.hosts import bind_address, default_node_name
 from roost.cli.enrolment.issuer import CertificateIssuer
@@ -47,6 +40,7 @@ from roost.service.auth.roles import Role
 from roost.service.auth.sign_in import prints_to_journal
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import line_for, new_token
+from roost.service.files import replace_file
 from roost.service.process.addresses import join
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.server_tls import server_context

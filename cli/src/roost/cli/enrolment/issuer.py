@@ -12,15 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from pydantic import ValidationError
 
-from roost.cli.certificates import (
-    CertificateSubject,
-    certificate_pem,
-    load_authority,
-    load_or_create_key,
-    read_revocations,
-    replace_file,
-    utc_text,
-)
+from roost.cli.certificates import CertificateSubject, certificate_pem, load_authority, load_or_create_key, read_revocations, utc_text
 from roost.cli.enrolment import messages
 from roost.cli.enrolment.errors import AddressNotAllowed, EnrolmentRejected, NodeNameTaken, NotAMember, WrongCluster
 from roost.cli.enrolment.hosts import canonical_host, canonical_hosts, init_command
@@ -34,7 +26,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
 from roost.service.auth.revocations import Cutoffs
 from roost.service.auth.roles import Role
-from roost.service.files import SHARED
+from roost.service.files import SHARED, replace_file
 from roost.service.process.addresses import is_lost, join
 
 MAX_OTHER_SEEDS: Final = 4  # gossip seeds beside the first machine, for a restart while the first machine is down

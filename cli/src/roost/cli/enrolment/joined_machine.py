@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from roost.cli.certificates import SECRET_MODE, CertificateSubject, certificate_pem, load_or_create_key, read_revocations, replace_file
+from roost.cli.certificates import SECRET_MODE, CertificateSubject, certificate_pem, load_or_create_key, read_revocations
 from roost.cli.enrolment.background import keep_renewed, validity_of, wait_until_ready
 from roost.cli.enrolment.client import EnrolmentClient
 from roost.cli.enrolment.errors import EnrolmentUnreachable, NotAMember
@@ -27,7 +27,7 @@ from roost.cluster.reach import NO_INBOUND, has_no_address
 from roost.service.auth.revocations import Cutoffs, cutoffs_text, merged, revocations_file
 from roost.service.auth.roles import Role
 from roost.service.config.follower import SNAPSHOT_FILE
-from roost.service.files import SHARED
+from roost.service.files import SHARED, replace_file
 from roost.service.process.addresses import is_lost, join, reachable_host
 
 NODE_FILE: Final = "node.json"

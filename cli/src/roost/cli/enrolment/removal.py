@@ -4,12 +4,13 @@ import base64
 import secrets
 import time
 
-from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, read_revocations, replace_file, revoke, revoke_again
+from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, read_revocations, revoke, revoke_again
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, StateFolder
 from roost.cli.runner import print_stderr
 from roost.service.auth.revocations import Cutoffs, revocations_file
 from roost.service.auth.roles import Role
 from roost.service.catalogue_file import truncate_names
+from roost.service.files import replace_file
 
 
 def remove_machine(folder: StateFolder, name: str) -> list[str]:

@@ -14,12 +14,12 @@ from cryptography import x509
 from pydantic import BaseModel, ValidationError
 lazy from filelock import lock_descriptor
 
-from roost.cli.certificates import AUTHORITY, SECRET_MODE, replace_file
+from roost.cli.certificates import AUTHORITY, SECRET_MODE
 from roost.cli.enrolment.join_token import pin_of
 from roost.cli.enrolment.messages import EnrolmentGrant, JsonRecord
 from roost.cli.enrolment.registry import NodeRegistry
 from roost.cluster.errors import InvalidField
-from roost.service.files import PRIVATE, PRIVATE_FOLDER, locked, make_folder, open_file
+from roost.service.files import PRIVATE, PRIVATE_FOLDER, locked, make_folder, open_file, replace_file
 
 AUTHORITY_FILE: Final = f"{AUTHORITY}.pem"
 GOSSIP_KEYS_FILE: Final = "gossip.keys"

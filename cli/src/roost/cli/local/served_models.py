@@ -17,7 +17,7 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import RoostError
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.toml_entries import read_model
-from roost.service.files import replace_private
+from roost.service.files import replace_file
 from roost.service.model_folder import find_models
 from roost.service.model_stores.places import usual_stores
 from roost.service.process.startup import CannotStart
@@ -41,7 +41,7 @@ class ServedModels:
         entries = {names_of(source)[0]: {"source": source, "aliases": list(names_of(source)[1:])} for source in unkept}
         document = {"folders": list(map(str, self.paths)), **({"models": entries} if entries else {})}
         try:
-            replace_private(path, f"# `roost serve` writes this file at each start.\n{tomlkit.dumps(document)}".encode())
+            replace_file(path, f"# `roost serve` writes this file at each start.\n{tomlkit.dumps(document)}".encode())
         except (OSError, UnicodeError) as error:
             raise CannotStart(f"{path} cannot be written: {error}") from error
 

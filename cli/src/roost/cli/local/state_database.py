@@ -15,7 +15,7 @@ from roost.cli.runner import print_stderr
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.names import printable
 from roost.service.environment import strip_quotes
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 lazy from roost.client.client import RoostClient
 
 DATABASE_VARIABLE: Final = "ROOST_COORDINATOR_DATABASE"
@@ -61,7 +61,7 @@ def remember_database(folder: Path, location: str) -> None:
     content = f"{json.dumps({'version': VERSION, 'location': location})}\n".encode()
     try:
         make_folder(folder, PRIVATE_FOLDER)
-        replace_private(file, content)
+        replace_file(file, content)
     except OSError as error:
         raise InvalidField("database", f"cannot be remembered in {file}: {error.strerror}") from error
 

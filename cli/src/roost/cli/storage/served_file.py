@@ -14,7 +14,7 @@ from roost.client.client import RoostClient
 from roost.client.removal import find_entry
 from roost.cluster.config_entries import API, FILE, LISTED_IN, MODEL, SERVED_FILE
 from roost.cluster.errors import EditConflict, InvalidField, RoostError
-from roost.service.files import replace_private
+from roost.service.files import replace_file
 
 POLL_S: Final = 0.05
 RELOAD_WAIT_S: Final = 30.0
@@ -50,7 +50,7 @@ async def moved_to_database(client: RoostClient, name: str) -> AsyncIterator[Non
 
 def _edit_file(path: Path, edit: Callable[[str], str]) -> None:
     try:
-        replace_private(path, edit(path.read_text(encoding="utf-8")).encode())
+        replace_file(path, edit(path.read_text(encoding="utf-8")).encode())
     except OSError as error:
         raise InvalidField("name", f"{path} cannot be changed: {error.strerror}; run this as the user of `roost serve`") from error
 

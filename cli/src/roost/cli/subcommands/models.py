@@ -3,7 +3,6 @@
 import errno
 import os
 import sys
-import tempfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -47,7 +46,7 @@ from roost.cluster.models.sources import is_fetched
 from roost.cluster.models.toml_entries import size_warnings
 from roost.cluster.names import printable
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
-from roost.service.files import SHARED, make_folder
+from roost.service.files import SHARED, make_folder, replace_file
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
 
@@ -339,15 +338,7 @@ def _write(file: Path, text: str) -> None:
     target = _resolve(file)
     try:
         make_folder(target.parent)
-        descriptor, name = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}.")
-        try:
-            with os.fdopen(descriptor, "w", encoding="utf-8") as new:
-                new.write(text)
-            Path(name).chmod(target.stat().st_mode if target.exists() else SHARED)
-            Path(name).replace(target)
-        except BaseException:
-            Path(name).unlink()
-            raise
+        replace_file(target, text, target.stat().st_mode if target.exists() else SHARED)
     except OSError as error:
         hint = "; to change the running cluster instead, use --cluster" if error.errno == errno.EROFS else ""
         raise InvalidField("models", f"{file} cannot be written: {error.strerror}{hint}") from error

@@ -52,11 +52,12 @@ def write_file(path: Path, text: str, mode: int) -> None:
         file.write(text)
 
 
-def replace_private(path: Path, content: bytes) -> None:
-    """Replace a file atomically and durably. Only its owner can read it. Raises OSError."""
+def replace_file(path: Path, content: bytes | str, mode: int = 0o600) -> None:
+    """Replace a file atomically and durably. By default only its owner can read it. Raises OSError."""
     with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
         try:
-            file.write(content)
+            os.fchmod(file.fileno(), mode)
+            file.write(content.encode() if isinstance(content, str) else content)
             file.flush()
             os.fsync(file.fileno())
             Path(file.name).replace(path)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 from roost.service.telemetry.logs import get_logger
 
 VERSION: Final = 1
@@ -45,6 +45,6 @@ class VersionedRows:
 def _write(file: Path, rows: list[object]) -> None:
     try:
         make_folder(file.parent, PRIVATE_FOLDER)
-        replace_private(file, json.dumps({"version": VERSION, "rows": rows}).encode())
+        replace_file(file, json.dumps({"version": VERSION, "rows": rows}).encode())
     except OSError as error:
         log.warning("state_file_not_saved", file=str(file), why=error.strerror)

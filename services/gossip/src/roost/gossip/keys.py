@@ -7,14 +7,13 @@ import base64
 import contextlib
 import secrets
 import stat
-import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.gossip.wire.keyring import KEY_BYTES, MAX_KEYS, Keyring, key_id
-from roost.service.files import Version, check_private, create_private, state_home, version_of
+from roost.service.files import Version, check_private, create_private, replace_file, state_home, version_of
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import Logger
 
@@ -124,11 +123,8 @@ class Keys:
             return False
         text = "".join(f"{base64.b64encode(key).decode()}\n" for key in keys)
         try:
-            with tempfile.NamedTemporaryFile("w", dir=self._path.resolve().parent, prefix=f".{self._path.name}.", delete=False) as file:
-                file.write(text)
             path = self._path.resolve()  # replace a symlink's target, not the symlink
-            Path(file.name).chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)  # keep the mode, minus access for others
-            Path(file.name).replace(path)
+            replace_file(path, text, stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)  # keep the mode, minus access for others
         except OSError as error:
             self._log.warning("key_file_not_written", path=str(self._path), why=error.strerror)
             return False

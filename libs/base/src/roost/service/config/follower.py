@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from roost.cluster.lineage import UNKNOWN, Lineage
 from roost.service.config.codec import lineage_of
 from roost.service.config.key_history import KeyHistory
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private, state_home
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file, state_home
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
@@ -230,13 +230,13 @@ class ConfigFollower:
         content = HEADER + snapshot.SerializeToString()
         try:
             make_folder(self._file.parent, PRIVATE_FOLDER)
-            replace_private(self._file, content)
+            replace_file(self._file, content)
         except OSError:
             if not is_stale_unsafe:
                 raise
             with suppress(OSError):  # after a restart, the old copy would accept revoked keys; its space may also be enough
                 self._file.unlink()
-            replace_private(self._file, content)
+            replace_file(self._file, content)
 
     def _warn(self, event: str, why: str) -> None:
         if why != self._warned.get(event):

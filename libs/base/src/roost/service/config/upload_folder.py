@@ -18,7 +18,7 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.sources import UPLOAD
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 from roost.v1.admin_pb2 import UploadedFile
 
 MANIFEST: Final = ".manifest"
@@ -100,4 +100,4 @@ async def copy_upload(root: Path, files: Sequence[UploadedFile], read: Callable[
             if digest.hexdigest() != wanted.sha256:
                 raise InvalidField("uploads", f"{folder.name}/{wanted.name} is damaged, so it was not copied")
             await asyncio.to_thread(partial.replace, folder / wanted.name)
-    await asyncio.to_thread(replace_private, folder / MANIFEST, manifest_of(files))
+    await asyncio.to_thread(replace_file, folder / MANIFEST, manifest_of(files))

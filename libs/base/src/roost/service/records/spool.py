@@ -17,7 +17,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 from roost.service.telemetry.logs import get_logger
 from roost.v1.records_pb2 import RecordBatch
 
@@ -98,7 +98,7 @@ class Spool:
 
     def _write(self, path: Path, content: bytes) -> None:
         make_folder(self._folder, PRIVATE_FOLDER)
-        replace_private(path, HEADER + content)
+        replace_file(path, HEADER + content)
 
     def read(self, batch: Waiting) -> RecordBatch | None:
         """Return a waiting batch, or None if another process has sent it or its file is of no use now."""

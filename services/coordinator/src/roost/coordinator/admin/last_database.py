@@ -6,7 +6,7 @@ from typing import Final
 
 from roost.cluster.errors import DatabaseUnavailable
 from roost.cluster.lineage import Lineage
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 from roost.service.telemetry.logs import get_logger
 
 FILE: Final = "database.json"
@@ -48,6 +48,6 @@ def write_last(folder: Path | None, lineage: Lineage) -> None:
         if folder is not None:
             make_folder(folder, PRIVATE_FOLDER)
             content = {"version": VERSION, "identity": lineage.identity, "revision": lineage.revision}
-            replace_private(folder / FILE, json.dumps(content).encode())
+            replace_file(folder / FILE, json.dumps(content).encode())
     except OSError as error:
         get_logger().warning("last_database_not_saved", folder=str(folder), why=str(error))

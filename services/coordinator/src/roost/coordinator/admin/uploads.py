@@ -22,7 +22,7 @@ from roost.cluster.models.sources import UPLOAD
 from roost.cluster.sizes import format_size
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.upload_folder import MANIFEST, PIECE_BYTES, manifest_of, upload_id, uploads_in, whole_files
-from roost.service.files import PRIVATE_FOLDER, locked, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, locked, make_folder, replace_file
 from roost.service.rpc.streams import Write
 from roost.service.telemetry.logs import get_logger
 from roost.service.times import DAY_S
@@ -108,7 +108,7 @@ class Uploads:
             await asyncio.to_thread(os.fsync, file.fileno())
 
     def _keep(self, staging: Path, folder: Path, files: Sequence[UploadedFile]) -> None:
-        replace_private(staging / MANIFEST, manifest_of(files))
+        replace_file(staging / MANIFEST, manifest_of(files))
         with self._changing:
             if folder.exists():  # it has lost a file, or another caller was faster
                 for name in (*(file.name for file in files), MANIFEST):

@@ -12,7 +12,7 @@ from roost.cluster.errors import InvalidField
 from roost.flow.known_workers import KnownWorker
 from roost.gateway.models.directory import DirectoryEntry, ModelDirectory
 from roost.gateway.router.router import Router
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 from roost.service.telemetry.logs import get_logger
 
 HEADER: Final = b"roost routes 1\n"  # _Routes follows, as JSON
@@ -63,4 +63,4 @@ class SavedRoutes:
 
     def _write(self, routes: _Routes) -> None:
         make_folder(self._file.parent, PRIVATE_FOLDER)
-        replace_private(self._file, HEADER + msgspec.json.encode(routes))
+        replace_file(self._file, HEADER + msgspec.json.encode(routes))

@@ -20,7 +20,7 @@ from roost.gateway.records.quotas import Period, TokenTotals
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import Caller
 from roost.service.auth.tenants import OTHERS
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 from roost.service.records.queries import GAVE_UP, holder_of
 from roost.service.records.sender import TICK_S, RecordSender
 from roost.service.telemetry.labels import BoundedLabels, cache_children
@@ -238,7 +238,7 @@ class RequestRecorder(RecordSender):
         content = AddRecordsResponse(totals=[KeyTokens(key=key, period=period, tokens=tokens) for (key, period), tokens in totals.items()])
         try:
             make_folder(self._file.parent, PRIVATE_FOLDER)
-            replace_private(self._file, HEADER + content.SerializeToString())
+            replace_file(self._file, HEADER + content.SerializeToString())
         except OSError as error:  # the keys' snapshot fails too, with a warning
             get_logger().debug("key_totals_not_saved", why=str(error))
 

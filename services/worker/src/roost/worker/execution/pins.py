@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.replica import ModelOrReplica, Replica, replicas_from_wire, replicas_to_wire
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 from roost.service.telemetry.logs import get_logger
 
 VERSION: Final = 1
@@ -61,7 +61,7 @@ class SavedPins:
                 if self._is_unreadable and file.exists():
                     file.replace(file.with_suffix(".unreadable"))
                 self._is_unreadable = False
-                replace_private(file, json.dumps({"version": VERSION, "models": replicas_to_wire(sorted(replicas))}).encode())
+                replace_file(file, json.dumps({"version": VERSION, "models": replicas_to_wire(sorted(replicas))}).encode())
             except OSError as error:
                 log.warning("pins_not_saved", file=str(file), why=str(error), fix="give the worker a writable --state-dir")
             else:

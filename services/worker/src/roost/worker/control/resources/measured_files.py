@@ -1,13 +1,12 @@
 """Read and write the small, versioned JSON files in which workers keep measurements. Several may share them, and the last write wins."""
 
 import json
-import secrets
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from roost.service.files import SHARED, make_folder, write_file
+from roost.service.files import SHARED, make_folder, replace_file
 from roost.service.telemetry.logs import get_logger
 
 
@@ -23,12 +22,8 @@ def save_measured(file: Path, version: int, fields: Mapping[str, object]) -> Non
     """Replace a file, unless a newer worker has written it. A failure is only logged. Blocks."""
     if isinstance(found := read_measured(file).get("version"), int) and found > version:
         return
-    temporary = file.with_suffix(f".{secrets.token_hex(8)}")  # workers in containers have equal process ids
     try:
         make_folder(file.parent)
-        write_file(temporary, json.dumps({"version": version, **fields}), SHARED)
-        temporary.replace(file)
+        replace_file(file, json.dumps({"version": version, **fields}), SHARED)
     except OSError as error:
         get_logger().info("measurement_not_saved", why=str(error))
-        with suppress(OSError):
-            temporary.unlink()

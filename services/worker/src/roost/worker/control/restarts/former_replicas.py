@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.replica import Replica, replicas_from_wire, replicas_to_wire
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 from roost.service.telemetry.logs import get_logger
 
 VERSION: Final = 1
@@ -41,6 +41,6 @@ class FormerReplicas:
                 self._file.unlink(missing_ok=True)
             else:
                 make_folder(self._file.parent, PRIVATE_FOLDER)
-                replace_private(self._file, json.dumps({"version": VERSION, "replicas": replicas_to_wire(sorted(replicas))}).encode())
+                replace_file(self._file, json.dumps({"version": VERSION, "replicas": replicas_to_wire(sorted(replicas))}).encode())
         except OSError as error:
             log.warning("former_replicas_not_saved", file=str(self._file), why=str(error), fix="give the worker a writable --state-dir")
