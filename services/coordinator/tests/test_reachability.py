@@ -8,7 +8,7 @@ from roost.v1.gateway_hub_pb2 import WorkerProbe
 def cluster(*gateways, wants_probe=True):
     table, asked, worker = Reachability(), [], TrackedWorker("w", wants_probe, ("a:1", ""))
     for name in gateways:
-        table.add_gateway(name, None if name == "old" else lambda _, name=name: asked.append(name))
+        table.add_gateway(name, lambda _, name=name: asked.append(name))
     table.add_worker(worker)
     return table, asked, worker
 
@@ -31,13 +31,7 @@ def test_a_worker_is_unreachable_only_while_every_gateway_fails():
     assert worker.reach == DIRECT
 
 
-def test_an_older_gateway_may_still_reach_the_worker():
-    table, _, worker = cluster("g1", "old")
-    table.record("g1", result(UNREACHABLE))
-    assert worker.reach == DIRECT
-
-
-def test_an_older_worker_is_probed_after_a_failed_call_and_until_it_is_reached():
+def test_a_worker_that_asks_for_no_probe_is_probed_after_a_failed_call_and_until_it_is_reached():
     table, asked, _ = cluster("g1", "g2", wants_probe=False)
     assert asked == []
     table.record("g1", result(UNREACHABLE))

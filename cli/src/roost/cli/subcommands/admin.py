@@ -70,7 +70,7 @@ def state(
 
 
 async def _warn_of_outdated(client: RoostClient) -> None:
-    """Name the workers and gateways that lack a change of the configuration. A sidecar or an older coordinator cannot tell."""
+    """Name the workers and gateways that lack a change of the configuration. A sidecar cannot tell."""
     with suppress(RoostError, TimeoutError):
         async with asyncio.timeout(STATUS_TIMEOUT_S):
             status = await client.admin.status()

@@ -33,7 +33,6 @@ from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_json
-from roost.service.errors import RemoteError
 from roost.v1.admin_pb2 import DescribeModelResponse, ListUploadsRequest, ModelFit
 
 PROGRESS_S: Final = 5.0
@@ -53,7 +52,7 @@ async def add_to_cluster(connection: Connection, kind: str, name: str, settings:
             pass
         await _upload_source(client.admin, settings)
         result = await client.admin.put(kind, name, settings)
-        fits = await _fits(client.admin, name) if kind == MODEL and result.entry.workers and not result.entry.details else ()
+        fits = await client.admin.fits(name) if kind == MODEL and result.entry.workers and not result.entry.details else ()
         is_one_machine = await client.admin.is_one_machine()
     show_written(result, _report("Added", result.entry, fits, is_one_machine=is_one_machine), as_json=as_json)
 
@@ -136,7 +135,7 @@ def show(
             admin = client.admin
             entries = [await find_entry(client, name)] if name else [*await admin.entries(MODEL), *await admin.entries(GROUP)]
             model = entries[0].name if name and entries[0].kind == MODEL else ""
-            if fits := await _fits(admin, model) if model else ():
+            if fits := await admin.fits(model) if model else ():
                 entries = [await admin.get(MODEL, model)]  # finding the fit may have changed a worker's verdict
             description = await admin.describe(model) if model else DescribeModelResponse()
             missing = await _missing_uploads(admin, entries)
@@ -193,15 +192,9 @@ async def _is_unloaded(client: RoostClient, name: str) -> bool:
     return any(name in each.names and not (each.ready_on or each.loading_on) for each in await client.models())
 
 
-async def _fits(admin: AdminClient, name: str) -> tuple[ModelFit, ...]:
-    with suppress(RemoteError):  # an older coordinator lacks the call
-        return await admin.fits(name)
-    return ()
-
-
 async def _missing_uploads(admin: AdminClient, entries: list[ConfigEntry]) -> list[str]:
     if uploaded := {entry.name for entry in entries if "upload:" in entry.settings_json}:
-        with suppress(RoostError):  # the listing also works for a monitor, with an older coordinator and without the database
+        with suppress(RoostError):  # the listing also works for a monitor, and without the database
             return sorted(uploaded.intersection((await admin.call("ListUploads", ListUploadsRequest())).missing))
     return []
 

@@ -118,7 +118,7 @@ def explain(
 
 async def _fetch_decisions(client: RoostClient, request_id: str) -> Sequence[ExplainedDecision]:
     decisions = await client.explain(request_id)
-    # An older coordinator samples its sidecars with dry runs under real request ids. Those explain nothing about the request.
+    # A router's search for a worker to fail over to makes dry runs under the request's id. Those explain nothing about the request.
     return [each for each in decisions if each.decision is None or not each.decision.is_dry_run] or decisions
 
 

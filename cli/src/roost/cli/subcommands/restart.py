@@ -95,7 +95,7 @@ async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout
     if before is None:
         raise UnknownWorker(name)
     if before.state.ready_models:
-        with suppress(RoostError, TimeoutError):  # as from an older scheduler; the drain reports any other cause
+        with suppress(RoostError, TimeoutError):  # the restart can do without them, and the drain reports any lasting cause
             async with asyncio.timeout(timeout_s):
                 await _explaining(client.replace_replicas(name), f"loading replacements for the replicas of {name}")
     await client.drain_worker(name, grace_s=grace_s, restart=True)

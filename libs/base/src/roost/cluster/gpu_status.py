@@ -8,7 +8,7 @@ from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.memory.pools import Holding
 from roost.cluster.sizes import format_size
 
-# The values of `WorkerState.gpu_state`. Any other value, such as the "" of an older worker, means unknown.
+# The values of `WorkerState.gpu_state`. Any other value, such as the "" of a minimal report, means unknown.
 GPU_NONE: Final = "none"  # the worker has found no GPU
 GPU_OFF: Final = "off"  # its settings hide the GPUs
 GPU_READY: Final = "ready"  # its models can use the GPUs

@@ -11,7 +11,7 @@ _PROMPT_FIELDS: Final = ("prompt", "messages", "input")
 
 
 def is_overlong(field: str, problem: str) -> bool:
-    """Return whether a worker's InvalidField is about the prompt's length. Workers send no other reason, as older gateways know none."""
+    """Return whether a worker's InvalidField is about the prompt's length. Workers send it without a reason of its own."""
     if problem.startswith("the server returned"):
         return SERVER_SAYS_TOO_LONG.search(problem) is not None
     return field in _PROMPT_FIELDS and "context" in problem

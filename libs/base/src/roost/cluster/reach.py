@@ -15,7 +15,7 @@ NO_ADDRESS: Final = "dial-out.roost.internal"  # the host of every worker that h
 MAX_PROBLEM: Final = 400
 REMEDY: Final = (
     "open the worker's port to the gateway, or correct its --advertise; "
-    "with mutual TLS, as under `roost join`, and Roost 0.6 or later on both machines, it dials out and needs neither"
+    "with mutual TLS, as under `roost join`, it dials out and needs neither"
 )
 
 

@@ -7,7 +7,7 @@ from roost.cluster.names import MAX_MODEL_NAME
 
 READY_SERVICE: Final = "roost.Ready"  # the name in the gRPC health check by which a rollout goes on
 
-READY: Final = ""  # or an older worker
+READY: Final = ""
 RESTORING: Final = "restoring"  # it is loading the replicas that its stop took away
 BLOCKED: Final = "blocked"  # one of them has failed
 LEAVING: Final = "leaving"  # it still serves, but stops once its replicas have replacements

@@ -61,7 +61,7 @@ class PlacementRequest:
     lacking_adapter: frozenset[str] = NO_WORKERS  # added to `excluded`: they lack `adapter`, only simulate `model`, or are too short
     failed_models: tuple[str, ...] = ()  # if `model` is a group, its models that have failed this request
     group: GroupChoice | None = None  # set by the scheduler if the request named a group; `model` is then the chosen one
-    prefix_bytes: TextBytes = NO_TEXT  # the length that `prefix` covers; 0 if its blocks all have BLOCK_BYTES, as older clients send them
+    prefix_bytes: TextBytes = NO_TEXT  # the length that `prefix` covers; 0 if its blocks all have BLOCK_BYTES, as in older recordings
     session: int = 0  # from `hash_session`; 0 if the client named no conversation
     is_background: bool = False  # it ranks below priority 0; see `queueing/background.py`
     is_continued: bool = False  # background work that has given way after a part of its response

@@ -64,7 +64,7 @@ MESSAGES: Final = Route("/v1/messages", Task.GENERATE, StreamFormat.ANTHROPIC, (
 COUNT_TOKENS: Final = Route("/v1/messages/count_tokens", Task.TOKENIZE)
 RERANK: Final = Route("/v1/rerank", Task.RERANK)
 TOKENIZE: Final = Route("/tokenize", Task.TOKENIZE)
-# A gateway's body for TOKENIZE has a chat or completion in this field, for the worker to unwrap. An older worker's server finds no text.
+# A gateway's body for TOKENIZE has a chat or completion in this field, for the worker to unwrap.
 COUNTED_REQUEST: Final = "roost_counted_request"
 _LLAMA_LIMITS: Final = ("n_predict", "max_tokens", "max_completion_tokens")
 LLAMA_COMPLETION: Final = Route("/completion", Task.GENERATE, StreamFormat.OTHER, ("prompt",), _LLAMA_LIMITS)

@@ -210,7 +210,7 @@ class ListEntriesResponse(_message.Message):
     has_more: _builtins.bool
     """True: call again with the last name as `after`."""
     total: _builtins.int
-    """How many entries match, from this page on. 0: none, or an older coordinator."""
+    """How many entries match, from this page on."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConfigEntry]:
         """Sorted by name."""
@@ -601,7 +601,7 @@ class Subscriber(_message.Message):
     has_diverged: _builtins.bool
     """True: its copy has a change that the offered database has lost, although that has reached the same revision again."""
     version: _builtins.str
-    """Its release of Roost. Empty: 0.3.0 or earlier."""
+    """Its release of Roost."""
     @_builtins.property
     def presets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The presets whose server a worker can start."""
@@ -753,7 +753,7 @@ class WorkerAnswer(_message.Message):
     """With an objection: the worker would still own the model's server, so no standby could take it over."""
     @_builtins.property
     def fit(self) -> Global___ModelFit:
-        """The answer to `fit_of`. Unset: the worker does not have the model, or is too old for the query."""
+        """The answer to `fit_of`. Unset: the worker does not have the model."""
 
     @_builtins.property
     def running(self) -> Global___ListRunningRequestsResponse:
@@ -765,7 +765,7 @@ class WorkerAnswer(_message.Message):
 
     @_builtins.property
     def description(self) -> Global___DescribeModelResponse:
-        """The answer to `description_of`. Unset: the worker does not have the model, or is too old for the query."""
+        """The answer to `description_of`. Unset: the worker does not have the model."""
 
     def __init__(
         self,
@@ -849,9 +849,9 @@ class ConfigSnapshot(_message.Message):
     is_unchanged: _builtins.bool
     """True: the entries are those of the stream's previous snapshot."""
     database: _builtins.str
-    """The database's identity. A subscriber refuses another one, or a lower revision. Empty: no database, or a coordinator of 0.2.0."""
+    """The database's identity. A subscriber refuses another one, or a lower revision. Empty: no database."""
     gives_turns: _builtins.bool
-    """True: a worker waits for its turn before it restarts a model for a change. False: an older coordinator, which gives no turns."""
+    """True: a worker waits for its turn before it restarts a model for a change. Coordinators always set it."""
     has_had_keys: _builtins.bool
     """True: the database has a key, or has had one. A model server that outlives its worker may then hold a key's prompts."""
     @_builtins.property
@@ -1286,17 +1286,17 @@ class ModelFit(_message.Message):
     has_mtp_head: _builtins.bool
     """True: the file has a multi-token prediction head that its engine can use."""
     device: _builtins.str
-    """Where the loaded model was observed to run: "gpu", "cpu" or "unknown". Empty: it is not ready, or the worker is older."""
+    """Where the loaded model was observed to run: "gpu", "cpu" or "unknown". Empty: it is not ready."""
     gpu_problem: _builtins.str
     """The driver's message, if the worker has lost a GPU that the model could use. Empty: none."""
     replicas: _builtins.int
-    """The worker's ready replicas. The sizes are those of one. 0: none, or the worker is older."""
+    """The worker's ready replicas. The sizes are those of one. 0: none."""
     lacks_tools: _builtins.bool
     """True: the model is known to be unable to call tools."""
     has_tools: _builtins.bool
     """True: the model's chat template or its server's parser has tools. If neither field is true, that is unknown."""
     max_cache_tokens: _builtins.int
-    """The size to which a llama.cpp server's shared KV cache may grow, if memory allows. 0: it has none, or the worker is older."""
+    """The size to which a llama.cpp server's shared KV cache may grow, if memory allows. 0: it has none."""
     @_builtins.property
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceMemory]:
         """The GPUs first, and RAM last. Empty: see `problem`, or the model runs in a remote server."""

@@ -44,7 +44,7 @@ class LinkRequest(_message.Message):
     release: _builtins.int
     """Frees this slot. The end of the stream frees all."""
     can_probe: _builtins.bool
-    """With `hello`: this gateway handles `probe`."""
+    """With `hello`: this gateway handles `probe`. Only coordinators of 0.6.0 read it."""
     is_leaving: _builtins.bool
     """With `release`: this gateway is stopping, and has handed over its responses."""
     @_builtins.property

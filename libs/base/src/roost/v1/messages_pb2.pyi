@@ -294,7 +294,7 @@ class WorkerLoadReport(_message.Message):
     """Why it is unreachable, up to 400 characters. Empty: it is not."""
     readiness: _builtins.str
     """Its part in a rollout: "leaving" (it stops once its replicas have replacements), "restoring" (it loads those that its stop took away)
-    or "blocked" (one of them has failed). It serves requests in each case. Empty: a rollout may go on, or it is an older worker.
+    or "blocked" (one of them has failed). It serves requests in each case. Empty: a rollout may go on.
     """
     readiness_problem: _builtins.str
     """Why it is blocked, up to 400 characters. Empty: it is not, or the report has come by gossip."""
@@ -515,9 +515,7 @@ class ScheduleRequest(_message.Message):
     allow_queueing: _builtins.bool
     """True if the request may queue in the scheduler until a worker has capacity. False: it is rejected instead."""
     dry_run: _builtins.bool
-    """True to preview the decision without reserving or counting anything. Cannot be combined with allow_queueing. Old schedulers ignore this
-    field and reserve; check dry_run in the response.
-    """
+    """True to preview the decision without reserving or counting anything. Cannot be combined with allow_queueing."""
     tenant: _builtins.str
     """The tenant, as named in the token file, 1-64 characters. Only gateways and operators may name other tenants. Ignored if tenants are not
     configured. Empty: the caller's own tenant.
@@ -831,7 +829,7 @@ class ModelStatus(_message.Message):
 
     @_builtins.property
     def work(self) -> Global___ModelWork:
-        """The work on the model's server. Absent: it has had no request, or the worker is older."""
+        """The work on the model's server. Absent: it has had no request."""
 
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelStatus]:
@@ -1274,7 +1272,7 @@ class ModelTiming(_message.Message):
     """True if load_time_s rests on a single load. False: on several, or not known."""
     @_builtins.property
     def speeds(self) -> Global___ServerSpeeds:
-        """The server's speeds. Absent: no request has ended, or the worker is older."""
+        """The server's speeds. Absent: no request has ended."""
 
     @_builtins.property
     def typical(self) -> Global___TypicalRequest:
@@ -1420,7 +1418,7 @@ class CatalogueModel(_message.Message):
     lacks_gpu: _builtins.bool
     """Whether it would use a GPU, but the worker has lost them all. It then runs on the CPU there, or not at all."""
     can_replicate: _builtins.bool
-    """True if the reporting worker can hold several replicas of the model, on different GPUs. False: one, as on an older worker."""
+    """True if the reporting worker can hold several replicas of the model, on different GPUs. False: one."""
     is_auto_sized: _builtins.bool
     """True if the worker sizes its server. A further replica then takes as much memory as one that has grown."""
     @_builtins.property

@@ -137,7 +137,7 @@ class AdminClient:
         """Return a model's file and settings. The description is empty if no worker has the model, or the cluster cannot tell."""
         try:
             description: wire.DescribeModelResponse = await self.call("DescribeModel", wire.DescribeModelRequest(model=model))
-        except NotServedHere, RemoteError:  # it has no coordinator, or an older one
+        except NotServedHere, RemoteError:  # it has no coordinator, or calls a sidecar
             return wire.DescribeModelResponse()
         return description
 

@@ -36,7 +36,7 @@ SILENT_AWAY_S: Final = 60.0  # after silence, which is a frozen gateway or a cut
 class WorkerProbes(Protocol):
     """Has the linked gateways check that they can call the workers."""
 
-    def add_gateway(self, name: str, send: Callable[[WorkerProbe], None] | None) -> None: ...
+    def add_gateway(self, name: str, send: Callable[[WorkerProbe], None]) -> None: ...
 
     def remove_gateway(self, name: str) -> None: ...
 
@@ -88,7 +88,7 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
         try:
             get_logger().info("gateway_linked", peer=context.peer())
             if self._probes is not None:
-                self._probes.add_gateway(gateway.name, gateway.ask_for_probe if first.can_probe else None)
+                self._probes.add_gateway(gateway.name, gateway.ask_for_probe)
             async with stream_tasks() as tasks:
                 write = await open_writer(context)
                 tasks.create_task(gateway.outbox.send_all(write))

@@ -30,7 +30,7 @@ class Reachability:
 
     def __init__(self) -> None:
         self._workers: dict[str, TrackedWorker] = {}
-        self._gateways: dict[str, Callable[[WorkerProbe], None] | None] = {}  # None: it is too old to probe
+        self._gateways: dict[str, Callable[[WorkerProbe], None]] = {}
         self._doubted: set[str] = set()  # workers that some gateway has not reached
 
     def get(self, worker_id: str) -> TrackedWorker | None:
@@ -38,7 +38,7 @@ class Reachability:
 
     def foresee(self, worker: TrackedWorker) -> None:
         """Give a worker whose stream is not accepted yet the verdict that it will start with."""
-        if worker.wants_probe and worker.addresses[0] and any(self._gateways.values()):
+        if worker.wants_probe and worker.addresses[0] and self._gateways:
             worker.reach = PROBING
 
     def add_worker(self, worker: TrackedWorker) -> None:
@@ -57,8 +57,8 @@ class Reachability:
         if self._workers.get(worker.worker_id) is worker:
             self._start_over(worker)
 
-    def add_gateway(self, name: str, send: Callable[[WorkerProbe], None] | None) -> None:
-        """Have a gateway probe the workers. `send` is None for one that cannot."""
+    def add_gateway(self, name: str, send: Callable[[WorkerProbe], None]) -> None:
+        """Have a gateway probe the workers."""
         self._gateways[name] = send
         for worker in self._workers.values():
             if worker.wants_probe or worker.results:
@@ -98,15 +98,13 @@ class Reachability:
 
     def _ask(self, gateway: str, worker: TrackedWorker) -> None:
         send, (address, peer_address) = self._gateways[gateway], worker.addresses
-        if send is not None and address:
+        if address:
             worker.results.setdefault(gateway, (PROBING, ""))
             send(WorkerProbe(worker_id=worker.worker_id, address=address, peer_address=peer_address))
 
     def _decide(self, worker: TrackedWorker) -> None:
         results = list(worker.results.values())
         worker.reach, worker.problem = min(results, key=lambda each: _BEST_FIRST.index(each[0]), default=(DIRECT, ""))
-        if worker.reach == UNREACHABLE and len(results) < len(self._gateways):  # an older gateway may reach it
-            worker.reach, worker.problem = DIRECT, ""
         if any(reach in (PROBING, UNREACHABLE) for reach, _ in results):
             self._doubted.add(worker.worker_id)
         else:

@@ -17,7 +17,7 @@ MAX_CALLS: Final = 20  # as many as a listing of recent decisions has
 
 
 async def add_remote_outcomes(own_worker: str, others: OtherSidecars, records: Sequence[scheduler_pb2.DecisionRecord]) -> None:
-    """Fill in the outcomes of the last decisions for other workers. A sidecar that is down or too old leaves its record as it is."""
+    """Fill in the outcomes of the last decisions for other workers. A sidecar that is down leaves its record as it is."""
     remote = [each for each in records if each.response.decision_id and each.response.worker_id != own_worker]
     await asyncio.gather(*(_add_outcome(others, each) for each in remote[-MAX_CALLS:]))
 

@@ -13,7 +13,7 @@ from typing import Final
 from roost.cluster.catalogue import Catalogue, default_catalogue_text, parse_catalogue
 from roost.cluster.model_spec import SIMULATED, ModelSpec
 
-# These are missing from the default lists of older workers and recordings.
+# These are missing from the default lists in older recordings.
 _ADDED_LATER: Final = frozenset({"smollm2-135m-instruct", "smollm2-135m-instruct-q4_k_m", "smollm2-135m-instruct-q4_0"})
 # Marks a list as the default one, whatever a release or the distributed entries have added to it.
 EXTENDED: Final = "roost-built-in"
@@ -29,7 +29,7 @@ def builtin_catalogue() -> Catalogue:
 
 
 def marked_builtin_catalogue() -> Catalogue:
-    """Return the built-in catalogue as a worker reports it, with the marker by which schedulers of any release recognize it."""
+    """Return the built-in catalogue as a worker reports it, with the marker by which schedulers recognize it."""
     return Catalogue([*builtin_catalogue(), MARKER])
 
 

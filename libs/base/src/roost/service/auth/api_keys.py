@@ -58,7 +58,7 @@ def normalized_key(settings: Table, now: float) -> dict[str, Any]:
             normal[field] = parse_count(normal[field], field)
     if isinstance(expires := normal.get("expires"), str) and not _is_stored_time(expires):
         normal["expires"] = dt.datetime.fromtimestamp(future_time(expires, "expires", now), dt.UTC).isoformat(timespec="seconds")
-    if parse_switch(normal.pop("background", False), "background"):  # older gateways reject a key that has the setting
+    if parse_switch(normal.pop("background", False), "background"):  # it is stored only if it is on
         normal["background"] = True
     if "models" in normal:
         normal["models"] = listed_names(normal["models"])

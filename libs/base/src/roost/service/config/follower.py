@@ -132,7 +132,7 @@ class ConfigFollower:
                     error = errors.exceptions[0]
                     if isinstance(error, grpc.aio.AioRpcError) and error.code() in _REFUSALS:
                         refused_until[address] = now + REFUSED_RETRY_S
-                        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # a sidecar, or an older coordinator
+                        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # as a sidecar says
                             self._warn("cluster_config_denied", f"{address}: {error.details()}")
                 if (task := asyncio.current_task()) is not None and task.cancelling():  # a call that fails meanwhile hides that
                     raise asyncio.CancelledError

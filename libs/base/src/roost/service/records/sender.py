@@ -143,7 +143,7 @@ class RecordSender:
         return response is not None and count > len(held)
 
     async def _call(self, request: AddRecordsRequest) -> AddRecordsResponse | None:
-        now, too_old = time.monotonic(), 0
+        now, sidecars = time.monotonic(), 0
         for address in list(self._coordinators):
             refused_until, code = self._refusals.get(address, (0.0, grpc.StatusCode.OK))
             if now >= refused_until:
@@ -160,8 +160,8 @@ class RecordSender:
                 else:
                     self._coordinators.sort(key=address.__ne__)
                     return response
-            too_old += code is grpc.StatusCode.UNIMPLEMENTED
-        return AddRecordsResponse() if too_old == len(self._coordinators) else None  # sidecars and older coordinators keep no records
+            sidecars += code is grpc.StatusCode.UNIMPLEMENTED
+        return AddRecordsResponse() if sidecars == len(self._coordinators) else None  # sidecars keep no records
 
     async def _stub(self, address: str) -> RecordsAsyncStub:
         if address not in self._stubs:

@@ -32,7 +32,7 @@ from roost.v1.coordinator_pb2_grpc import CoordinatorStub
 STEP_S: Final = 1.0  # for a ping's reply, or for the worker to dial in, before the next way is tried; a late one still counts
 ASK_S: Final = 2.0
 SHARED_PORT_DIALS: Final = 4  # each connection reaches any one of the gateways that share a port
-_NOT_SERVED: Final = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED)  # by a sidecar, or an older coordinator
+_NOT_SERVED: Final = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED)  # by a sidecar, or to this caller
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""A scheduler's own count of the conversations on a worker that reports no work, such as an older one."""
+"""A scheduler's own count of the conversations on a worker that has reported no work for the model."""
 
 import math
 from typing import Final, NamedTuple

@@ -47,7 +47,7 @@ class WriteRules:
     movable: Collection[ConfigEntry] = ()
 
     def normalized(self, entry: ConfigEntry) -> ConfigEntry:
-        """Return an entry with its settings in the one spelling that is stored, which older releases read too. Raises InvalidField."""
+        """Return an entry with its settings in the one spelling that is stored. Raises InvalidField."""
         if entry.kind == KEY:
             settings = normalized_key(entry.settings, self.now)
         elif entry.kind == TENANT:

@@ -37,7 +37,7 @@ def count_silent(connection: Connection, before: float, now: float) -> None:
     lost = []
     for row in silent_since(connection, before):
         is_this = RUNNING.c.run_id == row["run_id"]
-        # A coordinator of an earlier release stores a request's record without removing its report.
+        # A coordinator of 0.6.0 stores a request's record without removing its report.
         recorded = select(REQUESTS.c.at).where(REQUESTS.c.at == row["at"], REQUESTS.c.key == row["key"])
         if connection.execute(recorded).first() is not None:
             connection.execute(RUNNING.delete().where(is_this))

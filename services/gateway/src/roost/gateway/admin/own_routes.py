@@ -21,7 +21,7 @@ from roost.v1 import admin_pb2 as wire
 from roost.v1.records_pb2 import RecordFilter
 
 _FILTER = ("key", "tenant", "model")
-_NO_COORDINATOR = (NotServedHere, ClusterUnreachable, RemoteError)  # the last from one of an earlier release
+_NO_COORDINATOR = (NotServedHere, ClusterUnreachable, RemoteError)  # the last from a sidecar
 
 
 class OwnRoutes:

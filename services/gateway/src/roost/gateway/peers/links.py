@@ -270,7 +270,7 @@ class HubLinks:
 
 
 def _report_failure(address: str, error: Exception, *, was_refused: bool) -> float:
-    """Log a link's failure unless it is an outage or an older hub. Return the seconds until the next attempt."""
+    """Log a link's failure unless it is an outage, or the address has no hub. Return the seconds until the next attempt."""
     if not isinstance(error, grpc.aio.AioRpcError):
         get_logger().error("gateway_link_broke", hub=address, exc_info=error)
         return RETRY_S

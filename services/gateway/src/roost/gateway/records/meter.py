@@ -155,7 +155,7 @@ class Meter:
                 head_s = min(head_s, max(0.0, total_s - decode_s))  # an unstreamed response arrives after its decode
             prefill_s, load_s = min(done.timings.prefill_s, head_s), self._load_s + done.timings.load_s
             counts, is_estimate = (done.usage.prompt_tokens, done.usage.cached_tokens, done.usage.completion_tokens), False
-            if not has_failed and (done.usage.is_estimate or not counts[0]):  # older workers do not mark a missing count
+            if not has_failed and (done.usage.is_estimate or not counts[0]):  # an engine may not mark a missing count
                 counts = counts[0] or self._estimate(prompt), counts[1], counts[2] or tokens_in_response(prompt, body)
                 is_estimate = counts[0] > 0
         else:

@@ -45,7 +45,7 @@ POOL: Final = "p/"
 STORED: Final = "k/"
 RATES: Final = "r"
 CONVERSATION: Final = "v/"
-REPLICA: Final = "e/"  # only for a model with further replicas, whose MODEL record adds them up for older sidecars
+REPLICA: Final = "e/"  # only for a model with further replicas, whose MODEL record adds them up
 
 MAX_PUBLISHED_MODELS: Final = 500  # per worker; with timings, failures and as many tombstones, about half of a member's key limit
 MAX_PUBLISHED_REPLICAS: Final = 128

@@ -53,7 +53,7 @@ class Conversations:
             candidate.sent[model] = sent.with_another(self._costs.prospects.prompt_tokens(request), now)
 
     def _is_reported(self, candidate: Candidate, found: CacheLocations | None) -> bool:
-        """Return whether the worker is likely to report the request. It cannot if an older client sends it no hashes."""
+        """Return whether the worker is likely to report the request. It cannot if the client sends it no hashes."""
         if not candidate.state.conversations:
             return False
         if found is None or found.match.branches or candidate.place not in found.match.holders:

@@ -189,7 +189,7 @@ class ClusterModels:
             self._reload.report_again(incomplete - cluster.incomplete_pulls)
             for name in [self._model_of(each) for each in cluster.entries if each.name in before and each.revision != before[each.name]]:
                 self._reconciler.retry(name, waits_for_turn=takes_turns)
-            for name in list(self._changes.pending):  # an older coordinator may have taken over, or its file have lost the entry
+            for name in list(self._changes.pending):  # no coordinator may give turns, or its file may have lost the entry
                 if not takes_turns or (name in self._file.own and not self._is_shared(name)):
                     self._reconciler.begin(name)
             await self._standby.wait_decided()
