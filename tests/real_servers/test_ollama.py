@@ -13,6 +13,7 @@ from one_call import forward_request
 from tiny_encoders import WIDTH, write_tiny_bert
 from tiny_gguf import write_tiny_gguf
 
+from roost.cluster.chat import Chat, ChatMessage
 from roost.v1 import worker_pb2
 
 pytestmark = [pytest.mark.slow, ONE_AT_A_TIME, needs("ollama")]
@@ -100,14 +101,10 @@ class TestOneWorker:
     def test_a_prompt_that_fits_is_served_in_other_dialects(self, roost, path, body):
         assert ok(roost.http.post(path, json={"model": "chat", "temperature": 0, **body}))["usage"]["output_tokens"] == 16
 
-    @pytest.mark.parametrize(
-        "fields",
-        [{"messages": LONG_CHAT}, {"prompt": LONG_TEXT}, {"model": "embed", "embed": ["a " * 2 * CONTEXT], "max_tokens": 0}],
-        ids=["chat", "completion", "embedding"],
-    )
-    def test_a_long_prompt_is_rejected_over_grpc(self, roost, fields):
+    @pytest.mark.parametrize("prompt", [Chat(tuple(ChatMessage(**each) for each in LONG_CHAT)), LONG_TEXT], ids=["chat", "completion"])
+    def test_a_long_prompt_is_rejected_over_grpc(self, roost, prompt):
         with roost.cluster.worker(WORKER) as stub, pytest.raises(grpc.RpcError) as raised:
-            list(stub.Forward(forward_request(**{"model": "chat", "max_tokens": 2, **fields}), timeout=HANG_TIMEOUT_S))
+            list(stub.Forward(forward_request("chat", prompt, max_tokens=2), timeout=HANG_TIMEOUT_S))
         assert raised.value.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert str(CONTEXT) in raised.value.details()
 

@@ -1,24 +1,25 @@
 """Connect the worker's state machine, which does no IO, to the components that execute its actions, such as loading a model."""
 
+from collections import defaultdict
 from collections.abc import Callable
+from typing import Any
 
 from roost.worker.core.effects import Effect
 from roost.worker.core.worker_core import WorkerCore
 
-EffectObserver = Callable[[Effect], None]
-
 
 class EffectDriver:
-    """Passes each action of the worker's state machine, such as "load this model", to every observer in registration order."""
+    """Passes each action of the worker's state machine, such as "load this model", to its observers in registration order."""
 
     def __init__(self, core: WorkerCore) -> None:
         self.core = core
-        self._observers: list[EffectObserver] = []
+        self._observers = defaultdict[type[Effect], list[Callable[[Any], None]]](list)
         self._is_dispatching = False
 
-    def add_observer(self, observer: EffectObserver) -> None:
-        """Register a callback that receives every action of the worker's state machine, such as "load this model"."""
-        self._observers.append(observer)
+    def add_observer[E: Effect](self, observer: Callable[[E], None], *kinds: type[E]) -> None:
+        """Register a callback for these kinds of action."""
+        for kind in kinds:
+            self._observers[kind].append(observer)
 
     def catalogue_changed(self) -> None:
         """Send the list of models to the schedulers again."""
@@ -36,7 +37,7 @@ class EffectDriver:
         try:
             while effects := self.core.effects():
                 for effect in effects:
-                    for observer in self._observers:
+                    for observer in self._observers[type(effect)]:
                         observer(effect)
         finally:
             self._is_dispatching = False

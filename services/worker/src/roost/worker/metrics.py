@@ -14,7 +14,7 @@ from roost.cluster.replica import model_of
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, WorkerState
 from roost.service.telemetry.labels import MAX_LABELS, BoundedLabels, cache_children
 from roost.worker.activity_metrics import ActivityMetrics
-from roost.worker.core.effects import Effect, Grant
+from roost.worker.core.effects import Grant
 from roost.worker.kv_cache_metrics import KvCacheMetrics
 from roost.worker.requests.generation import CompletedEvent
 
@@ -197,9 +197,9 @@ class WorkerMetrics:
         if is_ok:
             self._load_seconds.labels(self._labels.label_for(model)).observe(seconds)
 
-    def observe_effect(self, effect: Effect) -> None:
-        """Update the queue wait histogram when a request leaves the queue to run. Ignore all other events."""
-        if type(effect) is Grant and (job := effect.job).granted_at is not None and not job.is_background:
+    def observe_effect(self, effect: Grant) -> None:
+        """Update the queue wait histogram when a request leaves the queue to run."""
+        if (job := effect.job).granted_at is not None and not job.is_background:
             self._queue_wait.labels(str(job.priority)).observe(job.granted_at - job.accepted_at)
 
     def unloaded(self, model: str, reason: str) -> None:

@@ -21,7 +21,7 @@ from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
 from roost.worker.adapters.files import AdapterFiles
 from roost.worker.core.cache.residency import Stage
-from roost.worker.core.effects import STATE_CHANGED, Effect
+from roost.worker.core.effects import STATE_CHANGED, ReportChange
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.hosting.model_host import ModelHost
@@ -47,7 +47,7 @@ class AdapterManager:
         self._unloaded: dict[str, ModelSpec] = {}  # by an operator; left out of the base model's next start
         self._listed: dict[str, Mapping[str, AdapterFile]] = {}  # what reports list, by base model
         self._choosing: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        driver.add_observer(self._handle_effect)
+        driver.add_observer(self._handle_effect, ReportChange)
 
     async def check(self, spec: ModelSpec) -> None:
         """Raise ModelLoadFailed if the adapter's file is known to be unusable. Downloads nothing."""
@@ -177,7 +177,7 @@ class AdapterManager:
         self._core.failures.load_failed(error.name, error)
         self._update_reports()
 
-    def _handle_effect(self, effect: Effect) -> None:
+    def _handle_effect(self, effect: ReportChange) -> None:
         if self._listed and effect is STATE_CHANGED:
             self._update_reports()
 

@@ -11,7 +11,7 @@ from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.replica import ModelOrReplica, Replica, further_replicas, model_of
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import Cause
-from roost.worker.core.effects import Effect, ReportChange
+from roost.worker.core.effects import Grant, ReportChange
 from roost.worker.core.jobs import Job, Preload
 from roost.worker.driver import EffectDriver
 from roost.worker.execution.attempts import lacks_adapter_cause
@@ -63,8 +63,8 @@ class Runtime:
         self._listeners: list[Callable[[], None]] = []
         self._idle = asyncio.Event()
         self._changed = asyncio.Event()
-        driver.add_observer(self._handle_effect)
-        driver.add_observer(metrics.observe_effect)
+        driver.add_observer(self._handle_effect, ReportChange)
+        driver.add_observer(metrics.observe_effect, Grant)
         # Bound methods, so that a request does not pass through this class.
         runner = RequestRunner(driver, host, self.preparation, self._waiters, metrics, clock=clock)
         self.add_observer = driver.add_observer
@@ -244,10 +244,9 @@ class Runtime:
             self._idle.clear()
             await self._idle.wait()
 
-    def _handle_effect(self, effect: Effect) -> None:
-        if isinstance(effect, ReportChange):
-            self._changed.set()
-            if not self.core.slots.unfinished:
-                self._idle.set()
-            for listener in self._listeners:
-                listener()
+    def _handle_effect(self, _: ReportChange) -> None:
+        self._changed.set()
+        if not self.core.slots.unfinished:
+            self._idle.set()
+        for listener in self._listeners:
+            listener()

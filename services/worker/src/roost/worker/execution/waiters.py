@@ -19,7 +19,7 @@ class Waiters:
         self._core = driver.core
         self._clock = clock
         self._waiting: dict[Holder, asyncio.Future[None]] = {}
-        driver.add_observer(self._handle_effect)
+        driver.add_observer(self._handle_effect, Grant, Ready, Reject)
 
     def wait(self, holder: Holder) -> asyncio.Future[None]:
         """Return a future that resolves when a queued request may run, or when the model of a load command is ready."""

@@ -73,7 +73,7 @@ class Fetcher:
         self._fetches: dict[Residency, asyncio.Task[None]] = {}
         self._running = asyncio.Semaphore(MAX_RUNNING)
         self._threads = ThreadPoolExecutor(2 * MAX_RUNNING, "fetch")  # not the default pool, which a long download would starve
-        driver.add_observer(self._handle_effect)
+        driver.add_observer(self._handle_effect, StartLoad, StartFetch, StopFetch)
         recipes.watch_entries(self._entry_changed)
 
     def _entry_changed(self, name: str) -> None:
@@ -187,11 +187,6 @@ class Fetcher:
         self._core.fetches.set_files(files)
 
     def _handle_effect(self, effect: Effect) -> None:
-        kind = type(effect)  # every request passes here, and a `match` is slower
-        if kind is StartLoad or kind is StartFetch or kind is StopFetch:
-            self._handle_model_effect(effect)
-
-    def _handle_model_effect(self, effect: Effect) -> None:
         match effect:
             case StartLoad(residency):
                 self._lease(residency.model)

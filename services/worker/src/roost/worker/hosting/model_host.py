@@ -132,7 +132,7 @@ class ModelHost:
         self._loading: dict[Residency, asyncio.Timeout] = {}
         self._fallen_back: set[Replica] = set()  # the models whose latest load was on the CPU, because the GPUs were lost
         self._tasks: asyncio.TaskGroup | None = None
-        driver.add_observer(self._handle_effect)
+        driver.add_observer(self._handle_effect, StartLoad, Close)
         recipes.watch_recipes(self._recipe_changed)
 
     @asynccontextmanager

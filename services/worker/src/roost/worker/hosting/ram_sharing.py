@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Final
+from typing import Final, get_args
 
 from roost.cluster.errors import ModelLoadFailed
 from roost.service.telemetry.logs import get_logger
@@ -36,7 +36,7 @@ class RamSharing:
         self._changed = asyncio.Event()
         self._published: object = None
         self._problem = ""
-        driver.add_observer(self._notice_change)
+        driver.add_observer(self._notice_change, *get_args(Effect))
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:

@@ -18,7 +18,7 @@ from roost.relay.stream_rules import Mobility, mobility_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import worker_pb2
 from roost.worker.core.admission.fence import Fence
-from roost.worker.core.effects import Effect, Preempt
+from roost.worker.core.effects import Preempt
 from roost.worker.core.worker_core import MigrationReason
 from roost.worker.engines.interface import Exported
 from roost.worker.execution.kv_transfer import KvTransfer
@@ -133,16 +133,15 @@ class Deliveries:
         self._fence: Fence[Delivery] = Fence()
         self._active: set[Delivery] = set()
         self._held = HeldOutput(runtime, lambda event: generation_event_to_wire(event).ByteSize())
-        runtime.add_observer(self._preempt)
+        runtime.add_observer(self._preempt, Preempt)
 
-    def _preempt(self, effect: Effect) -> None:
-        if type(effect) is Preempt:
-            self._metrics.preempted(effect.job.model)
-            for delivery in self._active:
-                if delivery.progress.job is effect.job:
-                    log.info("request_preempted", model=effect.job.model, request_id=delivery.request.request_id)
-                    self._held.record_stop(delivery.request)
-                    delivery.abort(Preempted())
+    def _preempt(self, effect: Preempt) -> None:
+        self._metrics.preempted(effect.job.model)
+        for delivery in self._active:
+            if delivery.progress.job is effect.job:
+                log.info("request_preempted", model=effect.job.model, request_id=delivery.request.request_id)
+                self._held.record_stop(delivery.request)
+                delivery.abort(Preempted())
 
     async def deliver(self, request: GenerationRequest, write: Write) -> None:
         """Run a generation and stream it through `write`. Raises StaleAttempt, ReaderStalled and the errors of `Runtime.generate`."""

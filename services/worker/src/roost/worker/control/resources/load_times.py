@@ -15,7 +15,7 @@ from roost.cluster.worker_state import MAX_DURATION_S
 from roost.worker.checksums import short_digest
 from roost.worker.control.model_sizes import FOLDER, identity_of
 from roost.worker.control.resources.measured_files import read_measured, save_measured
-from roost.worker.core.effects import Effect, StartLoad
+from roost.worker.core.effects import StartLoad
 from roost.worker.driver import EffectDriver
 from roost.worker.recipes.model_recipes import ModelRecipes
 
@@ -49,7 +49,7 @@ class SavedLoadTimes:
         self._loading: dict[str, _LoadKey | None] = {}  # each model's key when its latest load started
         self._unsaved: dict[_LoadKey, float] = {}
         self._has_unsaved = asyncio.Event()
-        driver.add_observer(self._handle_effect)
+        driver.add_observer(self._handle_effect, StartLoad)
         recipes.watch_entries(self._entry_changed)
 
     def weights_bytes(self, spec: ModelSpec) -> int:
@@ -98,8 +98,8 @@ class SavedLoadTimes:
             unsaved, self._unsaved = self._unsaved, {}
             await asyncio.to_thread(_save_all, unsaved)
 
-    def _handle_effect(self, effect: Effect) -> None:
-        if type(effect) is StartLoad and (name := effect.residency.model) in self._keys:
+    def _handle_effect(self, effect: StartLoad) -> None:
+        if (name := effect.residency.model) in self._keys:
             self._loading[name] = self._keys[name]
 
 

@@ -36,7 +36,7 @@ class ReadAhead:
         self._next = ""
         self._has_changed = asyncio.Event()
         self._stop = threading.Event()
-        driver.add_observer(self._handle_effect)
+        driver.add_observer(self._handle_effect, ExpectLoad, ReportChange)
 
     def _handle_effect(self, effect: Effect) -> None:
         cache = self._core.cache

@@ -9,7 +9,7 @@ from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Stage
-from roost.worker.core.effects import STATE_CHANGED, Close, Effect, StartLoad
+from roost.worker.core.effects import STATE_CHANGED, Close, Effect, ReportChange, StartLoad
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.command.launch import Launch
 from roost.worker.engines.command.starter import ServerStarter, VllmSpeedup, is_own_vllm
@@ -39,7 +39,7 @@ class SpareKeeper:
         self._changes = 0  # of the entries and of the models in memory, and lost spares
         self._seen: object = None
         self._wake = asyncio.Event()
-        driver.add_observer(self._handle_effect)
+        driver.add_observer(self._handle_effect, Close, StartLoad, ReportChange)
         recipes.watch_entries(self._entry_changed)
 
     def _entry_changed(self, name: str) -> None:

@@ -200,7 +200,7 @@ class ReportLink[Up, Down]:
         return was_raised
 
     def _on_change(self) -> None:
-        if self._schedule.changed(self._reporter.failing):
+        if self._schedule.changed(self._core.failures.snapshot):
             self._wake.set()
 
     # --- one stream -------------------------------------------------------------------------------

@@ -1,12 +1,11 @@
 """Build the worker's state reports for schedulers, supplying the current time and GPU utilisation."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from roost.cluster.gpu_status import GpuStatus
 from roost.cluster.readiness import MAX_OWED_MODELS
-from roost.cluster.replica import ModelOrReplica
-from roost.cluster.worker_state import DecisionOutcome, ModelFailure, WorkerState
+from roost.cluster.worker_state import DecisionOutcome, WorkerState
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.worker_core import WorkerCore
 
@@ -56,11 +55,6 @@ class Reporter:
     def epoch(self) -> int:
         """The number that distinguishes this run of the worker process from earlier ones: normally its start time in Unix nanoseconds."""
         return self._reports.epoch_state.epoch
-
-    @property
-    def failing(self) -> Mapping[ModelOrReplica, ModelFailure]:
-        """The consecutive load and request failures of each model that is currently failing."""
-        return self._reports.failing
 
     def raise_epoch_above(self, known_epoch: int) -> bool:
         """Advance this process's start timestamp (epoch) if the clock was set back during a restart. Return whether it changed.
