@@ -30,8 +30,6 @@ _USED_ONLY_BY_USERS = {"from_refusal"}
 _DUPLICATE_CLASS_NAMES = {
     "Action",  # the scheduler's, and the public roost.worker.Action
     "Decision",  # the scheduler's, and the client's public result
-    "FinishReason",  # the client's, and the engine interface's
-    "ResumePolicy",  # the client's, and the engine interface's
 }
 
 
