@@ -26,9 +26,8 @@ from time import perf_counter_ns
 from rich.console import Console
 from rich.table import Table
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.placer import Placer

@@ -26,8 +26,7 @@ from bench_decisions import CATALOGUE, MAX_UNCONFIRMED, MODELS, NAMES, Cluster, 
 from rich.console import Console
 from rich.table import Table
 
-from roost.cluster.decision import Decision
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
 from roost.placement.config import SchedulerConfig

@@ -20,9 +20,8 @@ from pathlib import Path
 from time import perf_counter_ns
 from typing import Final
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState

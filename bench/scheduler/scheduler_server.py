@@ -47,9 +47,8 @@ from roost.placement.decider import Decider
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.placer import Placer
 from roost.scheduler.admin.operations import Operations
-from roost.scheduler.api import SchedulerApi
 from roost.scheduler.console_source import SchedulerConsoleSource
-from roost.scheduler.servicer import SchedulerServicer
+from roost.scheduler.servicer import SchedulerApi, SchedulerServicer
 from roost.scheduler.shell import DeciderShell
 from roost.scheduler.sidecars import Sidecars
 from roost.service.auth.guard import AccessConfig

@@ -7,8 +7,8 @@ from core_player import Request
 from steered_engine import catalogue_of
 
 from roost.cluster.conversations import describe
+from roost.cluster.decision import PlacementRequest, Tenant
 from roost.cluster.prefix import hash_prompt
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import Liveness
 from roost.gossip.core.publishing import Publisher

@@ -6,9 +6,9 @@ import pytest
 from core_player import Request
 
 from roost.cluster.catalogue import Catalogue
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.cluster.model_spec import ModelSpec
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider

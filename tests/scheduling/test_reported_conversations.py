@@ -7,9 +7,9 @@ import pytest
 from core_player import Request
 
 from roost.cluster.conversations import NO_CONVERSATIONS, describe
+from roost.cluster.decision import LastWorker
 from roost.cluster.prefix import hash_prompt
 from roost.cluster.replica import Replica
-from roost.cluster.request import LastWorker
 from roost.cluster.worker_state import Liveness
 from roost.flow.known_workers import LastWorkers
 from roost.placement.inputs import Forgotten, LivenessUpdate

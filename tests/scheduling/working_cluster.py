@@ -8,10 +8,10 @@ from core_player import Request
 from steered_engine import catalogue_of
 
 from roost.cluster.conversations import describe
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.prefix import TOKEN_BYTES, hash_prompt
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider

@@ -11,8 +11,7 @@ from typing import Any, NamedTuple
 
 from roost.cluster.chat import Chat, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
-from roost.relay.messages import HttpChunk, HttpRequest
-from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS
+from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.relay.stream_rules import REWRITTEN_FIELDS, request_continues
 from roost.v1 import worker_pb2

@@ -3,10 +3,9 @@
 After a rename in the product, rename it here too. Never rewrite the fixture.
 """
 
-from roost.cluster.decision import Action, Decision, Move
+from roost.cluster.decision import Action, Decision, Move, PlacementRequest, Tenant
 from roost.cluster.models.known_models import SharedCatalogue
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.tracking.worker_entry import ViewSnapshot, WorkerEntry
 from roost.cluster.worker_state import (
     CacheCounters,

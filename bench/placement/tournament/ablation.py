@@ -21,7 +21,7 @@ from itertools import cycle, islice
 from statistics import fmean, stdev
 from typing import NamedTuple
 
-from roost.cluster.request import Tenant
+from roost.cluster.decision import Tenant
 from roost.placement.registry import DEFAULT_POLICY
 from roost.placement.tuning.values import Tuning
 from roost.sim.seeds import rng_for

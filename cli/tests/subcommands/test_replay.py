@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from roost.cli.app import build_app
 from roost.cli.recordings import explain_from, recording_files
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import InvalidField
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
 from roost.placement.config import SchedulerConfig

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from roost.client.transport import cluster_caller
 from roost.client.transport.channels import ChannelCache
-from roost.client.transport.targets import parse_schedulers, parse_target, parse_targets
 from roost.cluster.errors import InvalidField
+from roost.flow.schedulers import parse_schedulers, parse_target, parse_targets
 
 # --- targets --------------------------------------------------------------------------------------
 

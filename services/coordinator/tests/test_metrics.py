@@ -6,9 +6,8 @@ import pytest
 from gpu_reports import GB, gpu_worker
 from prometheus_client import CollectorRegistry, generate_latest
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import UnknownModel, WorkerSuperseded, WorkerUnreachable
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics

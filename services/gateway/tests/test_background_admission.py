@@ -11,10 +11,10 @@ from roost.client.codec import decision_from_wire
 from roost.cluster.errors import NoCapacity, NotAllowed, ServerStopping, TenantLimit
 from roost.flow.stream_events import Accepted, Completed, FinishReason, Phase, Progress, Timings, Usage
 from roost.gateway.records.meter import Meter
-from roost.gateway.requests.open_requests import OpenRequests
+from roost.gateway.requests.admission import OpenRequests
 from roost.gateway.requests.request import GatewayLimits, GatewayRequest
 from roost.gateway.router.messages import Forward, Scheduled
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import Caller, Role, caller
 from roost.service.auth.tenants import Tenants

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from roost.gateway.corking import MAX_BUFFERED_BYTES, CorkedTransport
+from roost.gateway.http.server import MAX_BUFFERED_BYTES, CorkedTransport
 
 Pair = tuple[CorkedTransport, socket.socket]
 

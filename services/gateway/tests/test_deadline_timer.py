@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable
 
 import pytest
 
-from roost.gateway.router.deadline_timer import DeadlineTimer
+from roost.gateway.router.failover_check import DeadlineTimer
 
 
 @pytest.fixture

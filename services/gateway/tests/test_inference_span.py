@@ -8,7 +8,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from roost.gateway.requests.inference_span import begin_inference_span
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.service.telemetry.tracing import Spans
 
 MISLEADING = '{"finish_reason": "none", "completion_tokens": 999, "output_tokens": 999}'

@@ -19,7 +19,7 @@ from roost.flow.stream_events import Accepted
 from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.requests.request import GatewayLimits, GatewayRequest
 from roost.gateway.router.messages import Forward, Scheduled
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import caller
 from roost.v1 import scheduler_pb2

@@ -7,11 +7,10 @@ import pytest
 from roost.client.codec import decision_from_wire
 from roost.flow.effects import Pause
 from roost.flow.stream_events import Completed, FinishReason, Phase, Progress, Timings, Usage
-from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.forwarding.failover import summarize_json
 from roost.gateway.records.meter import Meter
 from roost.gateway.router.messages import Forward, Scheduled
-from roost.relay.messages import HttpChunk, HttpRequest
-from roost.relay.routes import find_route
+from roost.relay.routes import HttpChunk, HttpRequest, find_route
 from roost.v1 import scheduler_pb2
 
 TEXT, FILE = "tide " * 8000, "QUJD" * 250_000  # 10,000 tokens, and 1 MB of base64

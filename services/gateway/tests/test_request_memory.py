@@ -14,7 +14,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.cluster.errors import InvalidField
 from roost.gateway import settings
-from roost.gateway.forwarding.summary import RequestSummary
+from roost.gateway.forwarding.failover import RequestSummary
 from roost.gateway.requests.request import ServedRequest
 from roost.gateway.text_client import Token
 from roost.service.rpc.channels import open_channel

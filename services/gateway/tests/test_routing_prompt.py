@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.forwarding.failover import summarize_json
 from roost.relay.routes import CHAT
 
 

@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
 from roost.gateway.http.errors import ApiError
-from roost.relay.messages import HttpChunk
-from roost.relay.routes import StreamFormat
+from roost.relay.routes import HttpChunk, StreamFormat
 from roost.relay.sse import DONE, split_events, write_event
 
 

@@ -8,7 +8,7 @@ from scripted_server import scripted_server
 from server_worker import worker_with
 
 from roost.cluster.chat import Chat, ChatMessage
-from roost.relay.messages import HttpRequest
+from roost.relay.routes import HttpRequest
 from roost.worker.requests.progress import ToolCallFinder
 
 CHAT, MESSAGES, RESPONSES = "/v1/chat/completions", "/v1/messages", "/v1/responses"

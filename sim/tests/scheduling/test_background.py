@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
+from roost.cluster.decision import Tenant
 from roost.cluster.models.replica_bounds import ReplicaBounds
-from roost.cluster.request import Tenant
 from roost.sim import Ask, Simulation
 from roost.sim.workers.models import equal_models
 

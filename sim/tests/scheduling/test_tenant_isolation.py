@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from roost.cluster.request import Tenant
+from roost.cluster.decision import Tenant
 from roost.sim import Ask, Reports, Simulation, kill_coordinator
 
 QUIET, FLOOD = Tenant("quiet"), Tenant("flood")

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from roost.cluster.request import Tenant
+from roost.cluster.decision import Tenant
 from roost.sim.planes.report_links import Reports
 from roost.sim.run import Run
 from roost.sim.simulation import Simulation

@@ -4,8 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from roost.cluster.decision import Decision
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.sim import Simulation, poisson
 from roost.sim.planes.gossip import SimGossipPlane
 from roost.sim.planes.oracles import DEMAND, LOADS, REPORTS, RESERVATIONS, SHARED_KINDS

@@ -3,7 +3,7 @@
 import hashlib
 import random
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.placement.placer import Placer

@@ -10,7 +10,7 @@ from tomlkit.items import Table
 
 from roost.cluster.catalogue import Catalogue, CatalogueError, parse_catalogue
 from roost.cluster.errors import InvalidField, UnknownModel
-from roost.cluster.models.aliases import spelled
+from roost.cluster.names import spelled
 from roost.cluster.setting_names import setting_name
 
 # A zero-byte catalogue is rejected as truncated, so one without models keeps this comment.

@@ -10,8 +10,8 @@ import grpc
 from roost.cli.options import DEFAULT_TARGETS, Coordinators, TlsAuthority, TlsCertificate, TlsKey, TokenFile
 from roost.client.client import RoostClient
 from roost.client.gossip import GossipClient
-from roost.client.transport.targets import DEFAULT_SIDECAR
 from roost.cluster.errors import InvalidField
+from roost.flow.schedulers import DEFAULT_SIDECAR
 from roost.service.auth.roles import Role
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel

@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable
 
 from roost.client.client import RoostClient
 from roost.cluster.errors import UnknownModel
-from roost.cluster.models.aliases import spelled
 from roost.cluster.models.listing import owners_of
+from roost.cluster.names import spelled
 
 
 async def in_any_case[T](client: RoostClient, name: str, call: Callable[[str], Awaitable[T]]) -> T:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from roost.client.transport.targets import DEFAULT_SIDECAR, DEFAULT_TARGET, LOCAL_CLUSTER
+from roost.flow.schedulers import DEFAULT_SIDECAR, DEFAULT_TARGET, LOCAL_CLUSTER
 
 DEFAULT_TARGETS = [LOCAL_CLUSTER]
 CLUSTER_PANEL = "Connection"

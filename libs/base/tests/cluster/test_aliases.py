@@ -6,11 +6,10 @@ import random
 import pytest
 
 from roost.cluster.catalogue import CatalogueError, CatalogueModel, LiveCatalogue, parse_catalogue
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import UnknownModel
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.known_models import KnownModels
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.placement.config import SchedulerConfig

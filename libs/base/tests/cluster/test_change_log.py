@@ -1,6 +1,6 @@
 """The log of which names changed since a given version."""
 
-from roost.cluster.tracking.change_log import MAX_NAMES, ChangeLog
+from roost.cluster.tracking.table_versions import MAX_NAMES, ChangeLog
 
 
 def test_each_reader_gets_the_changes_since_its_last_read_without_duplicates() -> None:

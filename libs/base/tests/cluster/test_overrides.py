@@ -6,7 +6,6 @@ import pytest
 
 from roost.cluster.catalogue import Catalogue, CatalogueError, parse_catalogue
 from roost.cluster.config_entries import MODEL, ConfigEntry
-from roost.cluster.models.aliases import spelled
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.differences import differences
 from roost.cluster.models.distribution import overlay
@@ -15,6 +14,7 @@ from roost.cluster.models.listing import shown_names
 from roost.cluster.models.overrides import SET, settings_of, with_override
 from roost.cluster.models.request_settings import ModelVariant, RequestSettings
 from roost.cluster.models.toml_entries import read_model
+from roost.cluster.names import spelled
 from roost.cluster.worker_state import CatalogueModel
 
 PIRATE = RequestSettings({"top_k": 3}, system="Arr", messages=(("user", "Ahoy"),))

@@ -44,7 +44,7 @@ from roost.flow.stream_events import (
 )
 from roost.flow.transitions import TABLE, FlowState, InvalidTransition, Trigger, diagram, markdown_table
 from roost.flow.worker_failures import FailureKind, failure_kind_of
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.relay.stream_rules import Mobility
 
 

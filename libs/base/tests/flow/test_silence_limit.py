@@ -13,7 +13,7 @@ from roost.flow.flow import Flow
 from roost.flow.schedulers import SchedulerPool
 from roost.flow.stream_events import Accepted, Phase, Progress, ResumePolicy
 from roost.flow.worker_failures import failure_kind_of
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 
 ACCEPTED = Accepted("r1", "a", None, 0)
 TOO_LONG = InvalidField("prompt", "is too long")

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from roost.relay.media import MEDIA_BYTES, with_short_media
+from roost.relay.json_fields import MEDIA_BYTES, with_short_media
 
 FORMS = {
     "picture": lambda data: {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{data}"}},

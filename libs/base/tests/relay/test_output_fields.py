@@ -8,8 +8,7 @@ from openai.types.chat import completion_create_params
 from openai.types.responses import response_create_params
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.models.field_names import meant_by
-from roost.cluster.models.request_settings import RequestSettings
+from roost.cluster.models.request_settings import RequestSettings, meant_by
 from roost.relay.output_fields import FieldDialect, engine_fields, needs_chat, standard_fields
 from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, LLAMA_COMPLETION, MESSAGES, RERANK, RESPONSES, Task
 

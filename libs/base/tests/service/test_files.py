@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from roost.service.files import FOLDER, PRIVATE, PRIVATE_FOLDER, SHARED, make_folder, open_file, write_file
-from roost.service.telemetry.log_sink import LogSink
+from roost.service.telemetry.logs import LogSink
 
 UMASKS = (0o000, 0o022, 0o027, 0o077, 0o777)
 

@@ -6,7 +6,7 @@ import placement_cases
 import pytest
 from placement_cases import GB, Case, timings, worker
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.autoscaling import PEAK_FOR_S, WorkersWanted
 

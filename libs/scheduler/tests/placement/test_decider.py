@@ -11,9 +11,8 @@ from hypothesis import strategies as st
 from placement_cases import MODELS, Case, timings, worker
 from recorded_histories import History
 
-from roost.cluster.decision import Cost, Decision
+from roost.cluster.decision import Cost, Decision, PlacementRequest
 from roost.cluster.errors import InvalidField, NoCapacity
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import SETTLE_S, ClusterView
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, WorkerState
 from roost.placement.config import SchedulerConfig

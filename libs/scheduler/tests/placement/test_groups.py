@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from roost.cluster.catalogue import CatalogueError, parse_catalogue
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import NoWorkers
 from roost.cluster.models.groups import GROUP, ModelGroup
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import MIN_READY_IN_S, CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, worker
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.memory.pools import Footprint, MemoryPool
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelFailure
 from roost.placement.config import SchedulerConfig

@@ -5,9 +5,8 @@ import random
 import pytest
 from placement_cases import MODELS, UNEQUAL, Case, idle_workers, timings, worker
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import DeadlineImpossible, ModelTooLarge, NoWorkers, UnknownModel
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.placement.config import SchedulerConfig

@@ -5,9 +5,9 @@ import random
 import pytest
 from placement_cases import GB, worker
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import NoWorkers, UnknownModel
 from roost.cluster.models.builtin_models import builtin_catalogue
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.config import SchedulerConfig

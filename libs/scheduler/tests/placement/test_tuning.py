@@ -10,9 +10,8 @@ import pytest
 from placement_cases import MODELS, worker
 from recorded_events import BEGINNING
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import InvalidField
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.placement import tuning as tuning_package
 from roost.placement.config import SchedulerConfig

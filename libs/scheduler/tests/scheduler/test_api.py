@@ -9,20 +9,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.cluster.decision import Action, Decision, Move
+from roost.cluster.decision import Action, Decision, Move, PlacementRequest, Tenant
 from roost.cluster.errors import RoostError
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.explain.records import DecisionRecords
-from roost.scheduler.api import SchedulerApi
-from roost.scheduler.codec import MAX_MESSAGE_REUSES, ScheduleStreamCodec
+from roost.scheduler.metrics import ScheduleSpans
+from roost.scheduler.servicer import SchedulerApi
 from roost.scheduler.shell import DeciderShell
-from roost.scheduler.spans import ScheduleSpans
-from roost.scheduler.stream import StreamedRequest, StreamedResponse
+from roost.scheduler.stream import MAX_MESSAGE_REUSES, ScheduleStreamCodec, StreamedRequest, StreamedResponse
 from roost.service.codec.decisions import decision_to_wire
 from roost.service.rpc.streams import Continuation, PeerGone, StopSignal
 from roost.service.telemetry.tracing import Spans

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import structlog
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
 from roost.placement.config import SchedulerConfig

@@ -7,9 +7,8 @@ from collections.abc import Sequence
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, NoWorkers, RoostError, ServerStopping
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig

@@ -20,11 +20,10 @@ from roost.cluster.model_spec import DEFAULT_MAX_TOKENS
 from roost.flow.stream_events import Phase, Progress
 from roost.gateway.app import RunningGateway
 from roost.gateway.backend import _ForwardedReply
-from roost.gateway.forwarding.summary import summarize_json
-from roost.gateway.http.keepalive import may_be_overlong
+from roost.gateway.forwarding.failover import summarize_json
+from roost.gateway.http.call import may_be_overlong
 from roost.gateway.http.server import MAX_HEAD_BYTES
-from roost.relay.messages import MAX_BODY_BYTES
-from roost.relay.routes import CHAT
+from roost.relay.routes import CHAT, MAX_BODY_BYTES
 from roost.service.process.startup import PortTaken
 from roost.v1 import worker_pb2
 

@@ -7,8 +7,7 @@ import pytest
 from engine_subjects import simulated_spec
 
 from roost.gateway.translation.responses_to_chat import translate_request
-from roost.relay.messages import HttpRequest
-from roost.relay.routes import CHAT
+from roost.relay.routes import CHAT, HttpRequest
 from roost.worker.engines.in_process.request import read_call
 from roost.worker.engines.upstream.request_body import UpstreamBody
 

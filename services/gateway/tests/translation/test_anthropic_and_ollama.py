@@ -17,7 +17,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 
 from roost.console.traffic import TrafficWindow
-from roost.gateway.http.keepalive import QUIET_HEARTBEATS
+from roost.gateway.http.call import QUIET_HEARTBEATS
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token
 

@@ -9,11 +9,10 @@ from client_peers import WorkerScript, token
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.worker_state import CatalogueModel
 from roost.gateway.backend import _ForwardedReply
-from roost.gateway.forwarding.summary import RequestSummary
+from roost.gateway.forwarding.failover import RequestSummary
 from roost.gateway.translation import idle_events
 from roost.gateway.translation.idle_events import CHUNK_IDLE_S, IdleChunks, IdlePings, IdleResponseEvents
-from roost.relay.messages import HttpChunk
-from roost.relay.routes import CHAT
+from roost.relay.routes import CHAT, HttpChunk
 from roost.relay.sse import DONE, split_events, write_event
 from roost.service.codec.catalogue import catalogue_model_to_wire
 from roost.v1 import worker_pb2

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.forwarding.failover import summarize_json
 from roost.gateway.forwarding.system_text import with_one_system_message, with_plain_system_prompt
 from roost.relay.routes import MESSAGES
 

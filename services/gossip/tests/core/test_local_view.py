@@ -6,10 +6,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import NoWorkers
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelFailure, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.gossip.core.local_view import ARRIVAL_S, LocalView, sidecar_scheduler_config

@@ -16,7 +16,7 @@ from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField, ModelInUse, ModelLoadFailed, NotServedHere, UnknownModel
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.replica import Replica
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.worker.adapters import files
 from roost.worker.requests.generation import StartedEvent
 

@@ -13,7 +13,7 @@ from server_worker import complete, eventually, worker_with
 
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 
 pytestmark = pytest.mark.parametrize("preset", ["vllm", "sglang"])
 

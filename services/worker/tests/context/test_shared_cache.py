@@ -21,7 +21,7 @@ from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import HandedOver, InvalidField, NotServedHere
 from roost.cluster.prefix import hash_prompt
 from roost.cluster.replica import Replica
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events
 from roost.worker.core.cache.residency import Residency
 from roost.worker.engines.server_request import ServerRequest

@@ -21,7 +21,7 @@ from roost.cluster.errors import EngineFailed, HandedOver
 from roost.cluster.replica import Replica
 from roost.flow.stream_events import Phase
 from roost.relay.deltas import JoinedResponse
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.core.cache.residency import Cause
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of

@@ -14,7 +14,7 @@ from tiny_gguf import TINY_KINDS
 
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.replica import Replica
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.conversations import store
 from roost.worker.core.memory import resizer

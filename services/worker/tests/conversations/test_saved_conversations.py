@@ -31,7 +31,7 @@ from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
 from roost.cluster.prefix import hash_prompt
 from roost.cluster.replica import Replica
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.worker.conversations import files, returns, store, transfer
 from roost.worker.conversations.saved import SavedConversation
 from roost.worker.engines.slots import calls as slot_calls

@@ -14,7 +14,7 @@ from roost.service.auth.callers import Caller, caller
 from roost.service.auth.roles import Role
 from roost.worker.core.cache.residency import Cause, Close
 from roost.worker.core.worker_core import Capacity, WorkerCore
-from roost.worker.requests.tenancy import scoped_caller
+from roost.worker.rpc.codec import scoped_caller
 
 
 def new_core(**settings) -> WorkerCore:

@@ -6,9 +6,9 @@ import pytest
 from core_player import MB, Request
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import NoCapacity
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.worker.core.cache.model_cache import MAX_WAITING_LOADS
 from roost.worker.core.effects import Close, Grant, Reject, StartLoad
 from roost.worker.core.worker_core import Capacity, WorkerCore

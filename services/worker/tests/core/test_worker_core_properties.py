@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity, RoostError, WorkerDraining
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.cluster.worker_state import MIN_READY_IN_S, CacheResult, ModelPhase, ModelStatus, WorkerState
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.effects import Close, Grant, Ready, Reject, ReportChange, StartLoad

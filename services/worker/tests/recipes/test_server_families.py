@@ -8,7 +8,7 @@ import pytest
 from hub_folders import GB, LLAMA_8B
 
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS, ModelSpec
-from roost.relay.messages import HttpRequest
+from roost.relay.routes import HttpRequest
 from roost.worker.context.request_fit import RequestFit
 from roost.worker.engines.command.families.hub_model import hub_model_of
 from roost.worker.engines.command.families.parsers import parsers_for

@@ -5,15 +5,13 @@ import math
 
 import pytest
 
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import InvalidField
-from roost.cluster.request import Tenant
 from roost.service.auth.callers import Caller, caller, certified_caller
-from roost.service.auth.ownership import owner_of
 from roost.service.auth.roles import Role
-from roost.service.auth.tenants import Tenants
+from roost.service.auth.tenants import Tenants, owner_of
 from roost.v1 import worker_pb2
-from roost.worker.requests.tenancy import TenantResolver
-from roost.worker.rpc.codec import forward_request_from_wire
+from roost.worker.rpc.codec import TenantResolver, forward_request_from_wire
 
 GATEWAY, SHOP = Caller(Role.GATEWAY, "gateway"), Caller(Role.CLIENT, "sam", tenant="shop")
 STRANGER = Caller(Role.CLIENT)  # another account, without a credential

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from one_call import text_request
 
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.worker.requests.progress import RequestProgress
 from roost.worker.rpc import held_output
 

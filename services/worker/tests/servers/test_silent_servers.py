@@ -12,7 +12,7 @@ from server_worker import STAND_IN, complete, eventually, processes_of, stand_in
 from unique_ports import free_port
 
 from roost.cluster.errors import EngineFailed, HandedOver
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.worker.engines.command import engine, model
 from roost.worker.engines.upstream import server as upstream_server
 from roost.worker.requests.generation import CompletedEvent

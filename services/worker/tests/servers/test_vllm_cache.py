@@ -15,9 +15,9 @@ from server_worker import complete, eventually, worker_with
 from structlog.testing import capture_logs
 from vllm_stand_in import CONFIG, StandInVllm
 
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, ModelSpec
-from roost.cluster.request import Tenant
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.engines.command.vllm import cache_server, spare_child
 from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of

@@ -16,9 +16,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.cluster.worker_state import ModelStatus
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.effects import Close, Effect, Grant, Ready, Reject, ReportChange, StartLoad

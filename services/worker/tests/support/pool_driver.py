@@ -7,10 +7,10 @@ import pytest
 from core_player import Request
 
 from roost.cluster.catalogue import LiveCatalogue, ModelSpec
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity
 from roost.cluster.memory.pools import HOST, Footprint, Holding, MemoryPool
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.effects import Close, Grant, Ready, Reject, StartLoad
 from roost.worker.core.worker_core import Capacity, WorkerCore

@@ -5,7 +5,7 @@ import json
 from engine_subjects import openai_spec
 
 from roost.cluster.errors import EngineFailed, InvalidField
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.engines.interface import Finished, GeneratedToken
 from roost.worker.engines.upstream.request_body import UpstreamBody

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
-from roost.cluster.request import Tenant
+from roost.cluster.decision import Tenant
 from roost.sim.load.arrivals import Arrivals
 from roost.sim.load.distributions import Distribution, Popularity, lognormal
 from roost.sim.seeds import rng_for

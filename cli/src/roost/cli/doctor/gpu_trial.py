@@ -27,8 +27,7 @@ from roost.cluster.errors import EngineFailed, InvalidField, RoostError
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
-from roost.relay.messages import HttpChunk, HttpRequest
-from roost.relay.routes import COMPLETIONS, LLAMA_COMPLETION
+from roost.relay.routes import COMPLETIONS, LLAMA_COMPLETION, HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.service.catalogue_file import read_catalogue
 from roost.service.gguf.header import shards_of

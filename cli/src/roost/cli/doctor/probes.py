@@ -34,11 +34,11 @@ from roost.cli.doctor.monitoring import GRAFANA_TOKEN_VARIABLE, check_grafana, c
 from roost.cli.entry_warnings import server_warnings
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState, ModelForecast, WorkerSnapshot
-from roost.client.transport.targets import parse_schedulers, parse_target
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.model_spec import COMMAND
 from roost.cluster.reach import DIAL_OUT, RELAY, REMEDY, is_called_directly
 from roost.cluster.worker_state import Liveness
+from roost.flow.schedulers import parse_schedulers, parse_target
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import check_tokens_file
 from roost.service.catalogue_file import ignored_settings, read_catalogue

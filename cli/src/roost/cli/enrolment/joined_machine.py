@@ -21,9 +21,9 @@ from roost.cli.exits import ExitCode
 from roost.cli.local.supervisor import RestartWanted, supervise
 from roost.cli.output.devices import ready_lines
 from roost.cli.runner import print_stderr
-from roost.client.transport.targets import parse_target
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.reach import NO_INBOUND, has_no_address
+from roost.flow.schedulers import parse_target
 from roost.service.auth.revocations import Cutoffs, cutoffs_text, merged, revocations_file
 from roost.service.auth.roles import Role
 from roost.service.config.follower import SNAPSHOT_FILE

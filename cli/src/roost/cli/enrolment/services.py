@@ -12,8 +12,8 @@ from roost.cli.enrolment.state import AUDIT_FILE, AUTHORITY_FILE, GOSSIP_KEYS_FI
 from roost.cli.local.process_specs import GATEWAY_GRPC_OFFSET, METRICS_TOKEN_FILE, WILDCARDS, WORKER_MODULE, PortSpec, ProcessSpec, flags_of
 from roost.cli.local.state_database import DATABASE_VARIABLE, remembered_database
 from roost.cli.subcommands.credentials import TOKENS
-from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
+from roost.flow.schedulers import SCHEME
 from roost.service.process.addresses import join
 from roost.service.tls import TlsFiles
 lazy from roost.gateway.settings import GatewaySettings  # needs the gateway extra

@@ -27,7 +27,7 @@ from roost.cli.runner import Json, handle_signals, print_json, print_stderr
 from roost.cli.subcommands.generate import stream_text
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState
-from roost.client.transport.targets import DEFAULT_TARGET
+from roost.flow.schedulers import DEFAULT_TARGET
 from roost.service.auth.sign_in import needs_sign_in, sign_in_link
 from roost.service.files import FOLDER, PRIVATE_FOLDER, make_folder
 from roost.service.process.addresses import join

@@ -30,7 +30,6 @@ from roost.cli.storage.fetch_progress import DownloadProgress
 from roost.client.client import RoostClient
 from roost.client.pull import add_model
 from roost.client.results import ClusterState
-from roost.client.transport.targets import DEFAULT_TARGET
 from roost.cluster.config_entries import SERVED_FILE
 from roost.cluster.errors import InvalidField, ModelLoadFailed, RoostError
 from roost.cluster.model_spec import ModelSpec
@@ -39,6 +38,7 @@ from roost.cluster.models.listing import listed, owners_of
 from roost.cluster.names import printable
 from roost.cluster.worker_state import Liveness
 from roost.coordinator.app import coordinator
+from roost.flow.schedulers import DEFAULT_TARGET
 from roost.gateway.app import RunningGateway, gateway
 from roost.gateway.settings import GatewaySettings
 from roost.service.auth.sign_in import needs_sign_in, sign_in_link
@@ -48,8 +48,7 @@ from roost.service.process.addresses import is_loopback_host, join, reachable_ho
 from roost.service.process.lifecycle import Signals, freeze_after_start, reloading, run
 from roost.service.process.startup import EXIT_CANNOT_START, CannotStart
 from roost.service.settings import warn_of_misspelt
-from roost.service.telemetry.log_sink import LogSink
-from roost.service.telemetry.logs import configure, get_logger
+from roost.service.telemetry.logs import LogSink, configure, get_logger
 from roost.worker.app import RunningWorker, worker
 from roost.worker.settings import WorkerSettings
 from roost.worker.tasks import until

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePath
 
 from roost.cli.local.state_database import DATABASE_VARIABLE, choose_database
-from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
+from roost.flow.schedulers import SCHEME
 from roost.service.process.addresses import is_loopback_host, join
 from roost.service.process.deployment import LOCAL_CLUSTER_VARIABLE
 from roost.service.process.memory_limit import SHARED_MEMORY, model_memory_bytes

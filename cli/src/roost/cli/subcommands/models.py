@@ -39,12 +39,11 @@ from roost.cli.typed_options import ServerArgumentsCommand
 from roost.cluster.config_entries import GROUP, MODEL
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
-from roost.cluster.models.aliases import aliases_meant
 from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.listing import listed
 from roost.cluster.models.sources import is_fetched
 from roost.cluster.models.toml_entries import size_warnings
-from roost.cluster.names import printable
+from roost.cluster.names import aliases_meant, printable
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
 from roost.service.files import SHARED, make_folder, replace_file
 from roost.worker.engines.command.presets import PRESETS

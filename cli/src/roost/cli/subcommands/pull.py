@@ -17,11 +17,10 @@ from roost.cli.subcommands.services import exec_module
 from roost.client.errors import ClusterUnreachable
 from roost.client.pull import pull_model, update_command
 from roost.cluster.errors import RoostError
-from roost.cluster.models.aliases import spelled
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.listing import owners_of
 from roost.cluster.models.sources import hub_source
-from roost.cluster.names import printable
+from roost.cluster.names import printable, spelled
 from roost.service.process.addresses import is_loopback_host
 from roost.service.process.deployment import is_in_image
 

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.model_spec import ModelSpec
-from roost.cluster.models.aliases import ModelNames, canonical_name, names_by_alias
 from roost.cluster.models.groups import GROUP, ModelGroup, check_nesting
 from roost.cluster.models.overrides import read_overridden
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS
@@ -32,7 +31,7 @@ from roost.cluster.models.toml_entries import (
     with_preset,
 )
 from roost.cluster.models.toml_lines import Path, TomlLines
-from roost.cluster.names import check_model_name, nearest_names
+from roost.cluster.names import ModelNames, canonical_name, check_model_name, names_by_alias, nearest_names
 from roost.cluster.setting_names import with_setting_names
 from roost.cluster.values import Table, table
 from roost.cluster.worker_state import CatalogueModel

@@ -9,8 +9,7 @@ from roost.flow.config import FlowConfig
 from roost.flow.events import FlowEvent, WorkerChoice, WorkerLost, WorkerRejected
 from roost.flow.stream_events import Accepted, Exactness, ResumePolicy, Started
 from roost.flow.worker_failures import FailureKind, is_model_failure, model_failure_in, overflow_in
-from roost.relay.messages import HttpChunk
-from roost.relay.routes import counts_streamed_tokens
+from roost.relay.routes import HttpChunk, counts_streamed_tokens
 
 MAX_HELD_BYTES: Final = 1024 * 1024  # of events without a token
 

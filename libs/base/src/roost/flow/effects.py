@@ -5,7 +5,7 @@ from roost.cluster.values import value
 from roost.flow.attempt import Transcript
 from roost.flow.events import WorkerChoice
 from roost.flow.stream_events import Accepted, Completed, Progress, Resumed
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 
 
 @value

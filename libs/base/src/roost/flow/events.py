@@ -7,7 +7,7 @@ from roost.cluster.values import value
 from roost.flow.errors import Failure
 from roost.flow.stream_events import Accepted, Completed, Progress, Started
 from roost.flow.worker_failures import FailureKind
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 
 
 class WorkerChoice(Protocol):

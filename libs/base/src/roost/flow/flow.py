@@ -17,9 +17,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
+from roost.cluster.decision import background_timeout
 from roost.cluster.errors import EngineFailed, HandedOver, NoCapacity, NoWorkers, Preempted, RoostError
 from roost.cluster.limits import MAX_WAITED_S
-from roost.cluster.request import background_timeout
 from roost.cluster.rng import Rng
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunEstimate
 from roost.flow.attempt import Attempt, Transcript
@@ -31,7 +31,7 @@ from roost.flow.schedulers import SchedulerPool, SchedulerRound
 from roost.flow.stream_events import Accepted, Completed, Phase, Progress, Resumed, ResumePolicy, Started
 from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
 from roost.flow.worker_failures import FailureKind, WorkerFailures
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 
 MIN_TIMEOUT_S: Final = 0.001  # no call gets a zero timeout
 RESERVED_ATTEMPTS: Final = 2  # attempts not spent on remembered workers, saved for when a scheduler is back

@@ -5,6 +5,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from roost.cluster.decision import MAX_EXCLUDED
 from roost.cluster.errors import (
     EngineFailed,
     HandedOver,
@@ -18,10 +19,8 @@ from roost.cluster.errors import (
     UnknownModel,
     WorkerDraining,
 )
-from roost.cluster.request import MAX_EXCLUDED
 from roost.flow.errors import Failure, NoWorkerTookIt
-from roost.relay.messages import HttpChunk
-from roost.relay.routes import TRANSLATED_PATHS
+from roost.relay.routes import TRANSLATED_PATHS, HttpChunk
 
 
 class FailureKind(enum.Enum):

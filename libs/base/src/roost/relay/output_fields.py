@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.models.field_names import OUTPUT_FIELDS, SYNONYMS, meant_by, names_of, respelled
+from roost.cluster.models.request_settings import OUTPUT_FIELDS, SYNONYMS, meant_by, names_of, respelled
 from roost.cluster.values import table
 from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, RESPONSES, Route, Task
 

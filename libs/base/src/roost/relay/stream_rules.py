@@ -1,4 +1,4 @@
-"""The table of which finish reasons are failures, and when another server may continue a stream. Gateways and workers share it.
+"""When another server may continue a stream, and what has been sent of it. Gateways and workers share this. No IO.
 
 A *continuation* appends the text already sent to the prompt, and is used only where it is known to be right: the request, the server and
 the output so far (plain text, without tool calls or reasoning) must all allow it. Any other stream can only be rerun from its start.
@@ -6,6 +6,7 @@ So is one whose output a continuation would change (`prefers_rerun`). It is cont
 """
 
 import enum
+import zlib
 from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
@@ -15,6 +16,8 @@ lazy import msgspec  # the library alone is installed without it, and needs only
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI, ModelSpec, may_have_http_server
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 lazy from roost.relay.json_fields import Fields, is_set
+
+BLOCK_BYTES: Final = 16 * 1024  # events repeat most of their bytes, so a block shrinks to about a twentieth
 
 
 class Continues(enum.Flag):
@@ -110,3 +113,27 @@ def mobility_of(*, can_continue: bool, is_repeatable: bool) -> Mobility:
     if can_continue:
         return Mobility.CONTINUE
     return Mobility.RERUN if is_repeatable else Mobility.NONE
+
+
+class SentLog:
+    """A compressed copy of the server-sent events that one client has received, kept for failover."""
+
+    __slots__ = ("_blocks", "_tail")
+
+    def __init__(self) -> None:
+        self._blocks: list[bytes] = []
+        self._tail = bytearray()
+
+    def add(self, events: bytes) -> None:
+        """Append complete server-sent events to the log."""
+        self._tail += events
+        if len(self._tail) >= BLOCK_BYTES:
+            self._blocks.append(zlib.compress(self._tail, 1))
+            self._tail = bytearray()
+
+    def read(self) -> bytes:
+        """Return all logged server-sent events, decompressed."""
+        return b"".join([*map(zlib.decompress, self._blocks), self._tail])
+
+    def __bool__(self) -> bool:
+        return bool(self._tail or self._blocks)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from roost.cluster.decision import PlacementRequest, Tenant
 from roost.cluster.errors import NotAllowed, TenantLimit
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.placement.queueing.fairness import Shares
 from roost.placement.queueing.model_queue import ModelQueue, Ticket
 from roost.service.auth.callers import Caller, caller

@@ -8,10 +8,9 @@ from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from roost.cluster.decision import Action, Decision, Move
+from roost.cluster.decision import Action, Decision, Move, PlacementRequest, Tenant
 from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import MAX_BLOCKS
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.values import attributes
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from prometheus_client import CollectorRegistry
 
-from roost.service.rpc import buffer_budget, receive_interceptor
+from roost.service.rpc import buffer_budget, interceptors
 from roost.service.rpc.buffer_budget import BufferBudget, Transfer
 from roost.service.rpc.channels import HEARTBEATS_KEY, open_channel
 from roost.service.rpc.h2 import keepalive
@@ -88,7 +88,7 @@ async def test_a_large_message_takes_few_round_trips_each_way(front, opener):
 
 @pytest.mark.parametrize("asks", [True, False])
 async def test_a_caller_that_asks_hears_heartbeats_while_its_request_arrives(front, asks, monkeypatch):
-    monkeypatch.setattr(receive_interceptor, "HEARTBEAT_S", 3 * DELAY_S)
+    monkeypatch.setattr(interceptors, "HEARTBEAT_S", 3 * DELAY_S)
     async with serving(front) as server, distant(server.port, open_native_channel) as (line, method):
         line.upload_limit = len(LARGE) // 128 if asks else float("inf")
         call = method(LARGE, metadata=((HEARTBEATS_KEY, "1"),) if asks else ())

@@ -14,7 +14,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from platform_needs import NEEDS_DEV_FULL
 
 from roost.service.telemetry import logs
-from roost.service.telemetry.log_sink import MAX_WAITING_LINES, LogSink
+from roost.service.telemetry.logs import MAX_WAITING_LINES, LogSink
 
 
 @pytest.fixture(autouse=True)

@@ -33,15 +33,14 @@ from roost.client.results import (
 from roost.client.transport.channels import ChannelCache
 from roost.client.transport.cluster_caller import ClusterCaller, SchedulerProber, Unary
 from roost.client.transport.revoked_workers import RevokedWorkers
-from roost.client.transport.targets import LOCAL_CLUSTER, parse_schedulers
 from roost.client.transport.worker_channels import WorkerChannels
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import InvalidField
-from roost.cluster.request import PlacementRequest
 from roost.flow.config import (
     DEFAULT_TIMEOUT_S,
     SCHEDULER_FAILOVER_S,
 )
-from roost.flow.schedulers import SchedulerPool
+from roost.flow.schedulers import LOCAL_CLUSTER, SchedulerPool, parse_schedulers
 from roost.service.codec.decisions import request_to_wire
 from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles

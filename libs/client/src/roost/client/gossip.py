@@ -12,10 +12,9 @@ from grpc_health.v1 import health_pb2
 
 from roost.client.transport.channels import ChannelCache
 from roost.client.transport.cluster_caller import ClusterCaller
-from roost.client.transport.targets import DEFAULT_SIDECAR, parse_schedulers
 from roost.cluster.errors import NotServedHere, RoostError
 from roost.cluster.values import copy_as
-from roost.flow.schedulers import SchedulerPool
+from roost.flow.schedulers import DEFAULT_SIDECAR, SchedulerPool, parse_schedulers
 from roost.service.errors import RemoteError
 from roost.service.peer_network import address_to_dial
 from roost.service.rpc.channels import open_channel

@@ -11,12 +11,12 @@ from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut
 from roost.cluster.config_entries import API, BUILT_IN, FOUND, LISTED_IN, MODEL, PENDING, ConfigEntry, parse_settings
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
-from roost.cluster.models.aliases import spelled
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.hub_pin import COMMIT, at_commit, has_changed, pin_in
 from roost.cluster.models.listing import owners_of
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.names import spelled
 from roost.v1.admin_pb2 import InspectSourceRequest
 
 POLL_S: Final = 0.5

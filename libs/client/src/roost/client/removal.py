@@ -7,11 +7,11 @@ from roost.client.admin import AdminClient
 from roost.client.client import RoostClient
 from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField, NotAllowed, UnknownEntry
-from roost.cluster.models.aliases import aliases_meant, spelled
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.listing import owners_of
 from roost.cluster.models.sources import hub_source, is_fetched
+from roost.cluster.names import aliases_meant, spelled
 
 
 class Removed(NamedTuple):

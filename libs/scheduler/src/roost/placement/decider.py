@@ -28,7 +28,7 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from roost.cluster.decision import Action, Decision
+from roost.cluster.decision import Action, Decision, PlacementRequest, background_timeout
 from roost.cluster.errors import (
     DeadlineImpossible,
     LoadWillBeRetried,
@@ -40,7 +40,6 @@ from roost.cluster.errors import (
     ServerStopping,
 )
 from roost.cluster.models.groups import ModelGroup
-from roost.cluster.request import PlacementRequest, background_timeout
 from roost.cluster.rng import Rng
 from roost.cluster.tracking.worker_entry import ViewSnapshot, has_restarted
 from roost.cluster.tracking.worker_memory import has_gained_memory

@@ -9,10 +9,10 @@ from dataclasses import replace
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
+from roost.cluster.decision import GroupChoice, PlacementRequest
 from roost.cluster.errors import NoWorkers
 from roost.cluster.model_spec import is_external
 from roost.cluster.models.groups import MAX_MEMBERS, ModelGroup, members_of
-from roost.cluster.request import GroupChoice, PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import MIN_READY_IN_S
 from roost.placement.cost.turns import TURN_RULE

@@ -9,10 +9,9 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from typing import NamedTuple
 
-from roost.cluster.decision import Action, Decision
+from roost.cluster.decision import Action, Decision, LastWorker, PlacementRequest
 from roost.cluster.errors import RoostError
 from roost.cluster.replica import Replica
-from roost.cluster.request import LastWorker, PlacementRequest
 from roost.cluster.rng import Rng
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome
@@ -21,8 +20,15 @@ from roost.placement.cost.costs import CostModel
 from roost.placement.cost.demand import Demand
 from roost.placement.cost.estimates import LearnedSnapshot
 from roost.placement.cost.eviction import EvictionCosts
-from roost.placement.explain.reasons import background_state, reason, with_cached, with_rules
-from roost.placement.explain.records import Considered, DecisionRecords, capture_considered
+from roost.placement.explain.records import (
+    Considered,
+    DecisionRecords,
+    background_state,
+    capture_considered,
+    reason,
+    with_cached,
+    with_rules,
+)
 from roost.placement.forecast.forecaster import Forecaster
 from roost.placement.plans.plan import PlanContext
 from roost.placement.policies.policy import Choice, Deferral, QueueState

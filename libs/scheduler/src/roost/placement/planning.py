@@ -6,9 +6,8 @@ Invariant: each load command is recorded in the scheduler's state before the nex
 import math
 from collections.abc import Callable, Collection
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.memory.victims import Victims
-from roost.cluster.request import PlacementRequest
 from roost.placement.config import SchedulerConfig
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect
 from roost.placement.placer import Placer

@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, ModelNotOffered, ModelTooLarge, NoWorkers
 from roost.cluster.gpu_status import GPU_LOST, lost_gpu_error
 from roost.cluster.reach import REMEDY
-from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.worker_memory import holding_of, too_large_for
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import Liveness, WorkerState

@@ -1,22 +1,24 @@
-"""Prometheus metrics of scheduling decisions and of commands to workers, shared by the coordinator and the gossip sidecar."""
+"""A scheduler's Prometheus metrics, and the spans of the scheduling requests that are traced."""
 
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from roost.cluster.decision import Action, Decision
+from roost.cluster.decision import Action, Decision, PlacementRequest, Tenant
 from roost.cluster.errors import NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.placement.effects import Effect, ResultEffect
 from roost.placement.inputs import SchedulerInput
 from roost.placement.queueing.model_queue import Ticket
 from roost.scheduler.observers import Observer
 from roost.service.auth.tenants import OTHERS
-from roost.service.telemetry.labels import BoundedLabels
+from roost.service.telemetry.metrics import BoundedLabels
 from roost.service.telemetry.queued import QueuedGauge, QueuedRequest, WaitPlace
+from roost.service.telemetry.tracing import Spans
+from roost.v1 import scheduler_pb2
 
 # A decision costs from under a microsecond (an index) to milliseconds (a scan of 10,000 workers).
 DECISION_BUCKETS_S: Final = (1e-6, 2e-6, 5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 1e-2)
@@ -26,6 +28,7 @@ WAIT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0
 
 BACKGROUND_BUCKETS_S: Final = (0.1, 1.0, 10.0, 60.0, 300.0, 1800.0, 3600.0, 21_600.0)
 _SERVE: Final = Action.SERVE  # avoids a Python-level enum lookup and hash per decision
+SCHEDULE: Final = "schedule"
 
 
 def _tenant_of(request: PlacementRequest) -> str:
@@ -196,3 +199,45 @@ class CommandMetrics:
     def record_command(self, command: str, outcome: object) -> None:
         """Count a finished command. `outcome` is a RoostError if the command failed."""
         self._commands.labels(command, outcome.reason.lower() if isinstance(outcome, RoostError) else "ok").inc()
+
+
+class ScheduleSpans:
+    """Tracks the trace and start time of each sampled request on one stream until its response."""
+
+    def __init__(self, spans: Spans) -> None:
+        self._spans = spans
+        self._open: dict[int | str, tuple[str, float]] = {}
+
+    def on_request(self, message: scheduler_pb2.ScheduleStreamRequest) -> None:
+        """Remember when a scheduling request arrived, if its trace is sampled, so that `on_response` can export its span."""
+        if self._spans.is_sampled(message.request.traceparent):
+            self._open[message.number or message.request.request_id] = (message.request.traceparent, time.time())
+
+    @property
+    def is_any_open(self) -> bool:
+        return bool(self._open)
+
+    def on_response(self, message: scheduler_pb2.ScheduleStreamResponse) -> None:
+        """End a request's span if `message` is its final response rather than a queue position update."""
+        if message.HasField("response") or message.HasField("refusal"):
+            found = self._open.pop(message.number or message.request_id, None)
+            if found is not None:
+                export_schedule_span(self._spans, *found, message.response, message.refusal.reason)
+
+
+def export_schedule_span(
+    spans: Spans, traceparent: str, began_s: float, response: scheduler_pb2.ScheduleResponse, error_reason: str
+) -> None:
+    """Export the span of a request that started at `began_s` (Unix time) and ends now."""
+    span = spans.begin(SCHEDULE, traceparent, at_s=began_s, is_server=True)
+    if span is None:
+        return
+    attributes = {
+        "roost.request_id": response.request_id,
+        "roost.decision_id": response.decision_id,
+        "roost.worker_id": response.worker_id,
+        "roost.action": scheduler_pb2.Action.Name(response.action).removeprefix("ACTION_").lower(),
+        "roost.reason": response.reason,
+        "roost.policy": response.policy,
+    }
+    span.end(error_reason, {} if error_reason else attributes)

@@ -3,9 +3,8 @@
 from collections.abc import Sequence
 from typing import Protocol
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.cluster.request import PlacementRequest
 from roost.placement.effects import Effect
 from roost.placement.inputs import SchedulerInput
 from roost.placement.queueing.model_queue import Ticket

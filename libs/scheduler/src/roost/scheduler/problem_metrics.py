@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 from roost.cluster.problems import DEAD, KINDS, RESTARTED, problems_of
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.service.telemetry.collectors import SnapshotGauge
-from roost.service.telemetry.labels import BoundedLabels
+from roost.service.telemetry.metrics import BoundedLabels
 
 RESTARTS_WINDOW_S: Final = 600.0
 

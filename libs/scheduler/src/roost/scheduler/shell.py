@@ -9,9 +9,8 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, cast
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError, UnknownModel
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.placement.decider import Decider
 from roost.placement.effects import CommandEffect, Effect, ResultEffect

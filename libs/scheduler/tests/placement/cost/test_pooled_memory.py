@@ -5,10 +5,9 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case, running
 
-from roost.cluster.decision import Move
+from roost.cluster.decision import Move, PlacementRequest
 from roost.cluster.errors import ModelTooLarge, NoWorkers
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
-from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.worker_memory import has_gained_memory
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.load_targets import LoadRequest, load_targets

@@ -5,9 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import ModelTooLarge, NoWorkers
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import AgentTasks, CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.autoscaling import WorkersWanted

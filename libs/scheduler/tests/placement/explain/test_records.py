@@ -8,9 +8,8 @@ from hypothesis import strategies as st
 from placement_cases import GB, MODELS, timings, worker
 
 from roost.cluster.conversations import MAX_REPORTED, HeldConversation, mark_ends
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import NoWorkers
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
 from roost.placement.explain.records import MAX_CONSIDERED, DecisionRecords, SingleRequestRecords

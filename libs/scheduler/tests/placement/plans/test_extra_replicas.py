@@ -5,8 +5,7 @@ import math
 import pytest
 from placement_cases import GB, MODELS, Case, timings, worker
 
-from roost.cluster.decision import Cost
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import Cost, PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.placement.plans.plan import PlannedLoad
 from roost.placement.plans.replication.controller import RECHECK_S, ReplicaController

@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case
 
-from roost.cluster.decision import Action, Decision, Move
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import Action, Decision, Move, PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.plans.migration import Migration
 from roost.placement.tuning.values import DEFAULT_TUNING

@@ -6,8 +6,7 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case, worker
 
-from roost.cluster.decision import Cost
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import Cost, PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, ModelTiming, WorkerState
 from roost.placement.plans.replication.controller import ReplicaController
 from roost.placement.policies.policy import Deferral

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, MODELS, Case, timings, worker
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.placement.config import SchedulerConfig

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.plans.plan import PlannedAction, PlannedMigration
 from roost.placement.plans.rebalance import Rebalance

@@ -6,11 +6,10 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, MODELS, timings, worker
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.memory.victims import Victims
 from roost.cluster.models.known_models import KnownModels
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.placement.config import SchedulerConfig

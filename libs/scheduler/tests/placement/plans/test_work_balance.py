@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case, worker
 
+from roost.cluster.decision import PlacementRequest, Tenant
 from roost.cluster.prefix import hash_prompt
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import CatalogueModel, ModelTiming
 from roost.placement.plans.replication.work_balance import WorkBalance

@@ -8,14 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from placement_cases import GB, Case, idle_workers, timings, worker
 
-from roost.cluster.decision import Action
+from roost.cluster.decision import Action, PlacementRequest
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest
 from roost.cluster.work import ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
 from roost.placement.cost.demand import swap_delay_s
 from roost.placement.policies.expected_wait.policy import ExpectedWait
-from roost.placement.policies.expected_wait.ready_workers import ReadyWorkerKeys
+from roost.placement.policies.expected_wait.replicas import ReadyWorkerKeys
 from roost.placement.policies.policy import Deferral, QueueState
 from roost.placement.state.candidate import Candidate
 from roost.placement.tuning.values import DEFAULT_TUNING

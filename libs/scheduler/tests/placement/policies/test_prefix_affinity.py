@@ -11,10 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from placement_cases import MODELS, worker
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest, Tenant
 from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import BLOCK_BYTES, MAX_BLOCKS, MAX_HASHED_BYTES, TOKEN_BYTES, block_ends, hash_prompt, hash_session
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig

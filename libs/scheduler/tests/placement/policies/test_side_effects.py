@@ -10,8 +10,8 @@ import pytest
 from placement_cases import UNEQUAL, Case, idle_workers, timings, worker
 
 import roost.placement.state.candidate as candidate_module
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import DeadlineImpossible
-from roost.cluster.request import PlacementRequest
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Choice, QueueState
 from roost.placement.registry import policy_names

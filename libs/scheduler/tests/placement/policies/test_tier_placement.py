@@ -6,10 +6,9 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB
 
-from roost.cluster.decision import Action
+from roost.cluster.decision import Action, PlacementRequest
 from roost.cluster.errors import NoWorkers
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig

@@ -6,8 +6,7 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB
 
-from roost.cluster.decision import Decision
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import AgentTasks, CatalogueModel, ModelPhase, ModelStatus, WorkerState
 from roost.placement.config import SchedulerConfig

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from roost.cluster.decision import PlacementRequest, Tenant
 from roost.cluster.errors import ModelLoadFailed, NoWorkers, UnknownModel
 from roost.cluster.models.groups import ModelGroup
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import RESTART_S, ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelFailure, ModelPhase, ModelStatus, WorkerState
 from roost.placement import inputs

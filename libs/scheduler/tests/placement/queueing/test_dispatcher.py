@@ -10,9 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from placement_cases import GB, Case, timings, worker
 
-from roost.cluster.decision import Action, Decision
+from roost.cluster.decision import Action, Decision, PlacementRequest
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, RoostError
-from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
 from roost.placement.cost.eviction import LOAD_START_TIMEOUT_S
 from roost.placement.queueing.dispatcher import RETRY_S, Dispatcher

@@ -7,9 +7,8 @@ from collections.abc import Iterable
 import pytest
 from placement_cases import GB, MODELS, Case, timings, worker
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest, Tenant
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError, TenantLimit
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
 from roost.placement.config import SchedulerConfig

@@ -3,7 +3,7 @@
 import pytest
 from placement_cases import Case, timings, worker
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.placement.queueing.dispatcher import AGING_S, Dispatcher
 
 

@@ -5,9 +5,8 @@ import random
 import pytest
 from placement_cases import GB, MODELS, timings, worker
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import NoCapacity, NoWorkers
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus
 from roost.placement.config import LONGEST_WAIT_S, SchedulerConfig

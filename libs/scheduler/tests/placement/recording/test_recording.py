@@ -15,9 +15,8 @@ from hypothesis import strategies as st
 from placement_cases import worker
 from recorded_histories import CATALOGUE, History, entries_of
 
-from roost.cluster.decision import Action, Decision
+from roost.cluster.decision import Action, Decision, Tenant
 from roost.cluster.errors import InvalidField
-from roost.cluster.request import Tenant
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.inputs import Reported
 from roost.placement.recording import format1

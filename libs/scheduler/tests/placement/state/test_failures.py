@@ -9,9 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from placement_cases import Case, worker
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, NoWorkers
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelFailure, WorkerState
 from roost.placement import inputs

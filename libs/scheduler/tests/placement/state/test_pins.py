@@ -3,9 +3,8 @@
 import pytest
 from placement_cases import GB, MODELS, Case, worker
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import ModelTooLarge, NoWorkers
-from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.placement.queueing.dispatcher import RELOAD_S, UNPIN_S, Dispatcher
 from roost.placement.registry import policy_names

@@ -7,9 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState

@@ -15,9 +15,8 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (
     CacheResult,

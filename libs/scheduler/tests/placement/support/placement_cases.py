@@ -4,8 +4,7 @@ import random
 from collections import Counter
 from collections.abc import Iterable
 
-from roost.cluster.decision import Decision
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.placer import Placer

@@ -6,11 +6,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest, Tenant
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (
     CacheCounters,

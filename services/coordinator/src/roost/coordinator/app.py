@@ -41,13 +41,12 @@ from roost.placement.inputs import CatalogueChanged
 from roost.placement.plans.registry import parse_plans
 from roost.scheduler.admin.dispatch import CommandDispatcher
 from roost.scheduler.admin.operations import Operations
-from roost.scheduler.api import SchedulerApi
 from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.scheduler.console_source import SchedulerConsoleSource
 from roost.scheduler.gateway_hub import GatewayHub
 from roost.scheduler.observers import Observer
 from roost.scheduler.recorder import StartJournal, recording
-from roost.scheduler.servicer import SchedulerServicer
+from roost.scheduler.servicer import SchedulerApi, SchedulerServicer
 from roost.scheduler.shell import DeciderShell
 from roost.scheduler.sidecars import Sidecars
 from roost.service.auth.callers import is_local_peer

@@ -14,15 +14,14 @@ from prometheus_client import CollectorRegistry
 
 from roost.api.v1 import inference_pb2_grpc as api_pb2_grpc
 from roost.client import RoostClient
-from roost.client.transport.targets import parse_schedulers
 from roost.cluster.readiness import READY_SERVICE
 from roost.console.pages import console
+from roost.flow.schedulers import parse_schedulers
 from roost.gateway.admin.cluster_access import ClusterAccess
 from roost.gateway.admin.own_routes import OwnRoutes
 from roost.gateway.admin.routes import AdminRoutes
 from roost.gateway.admin.running import RunningRequests
-from roost.gateway.api.application import HttpApplication
-from roost.gateway.api.gate import HttpAuthenticator, HttpGate
+from roost.gateway.api.application import HttpApplication, HttpAuthenticator, HttpGate
 from roost.gateway.backend import Backend
 from roost.gateway.console_source import GatewayConsoleSource
 from roost.gateway.http.origins import AllowedOrigins, with_cors
@@ -38,9 +37,9 @@ from roost.gateway.peers.responses import SharedResponses
 from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.playground import GatewayPlayground
 from roost.gateway.records.recorder import RequestRecorder
+from roost.gateway.requests.admission import OpenRequests, TrackingInterceptor
 from roost.gateway.requests.gauges import update_gauges
 from roost.gateway.requests.generations import Generations
-from roost.gateway.requests.open_requests import OpenRequests, TrackingInterceptor
 from roost.gateway.requests.reporting import RequestReporter
 from roost.gateway.requests.request import GatewayLimits
 from roost.gateway.router.router import Router

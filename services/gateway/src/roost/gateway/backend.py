@@ -13,38 +13,47 @@ from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.names import PRIORITIES, check_model_name
 from roost.flow.stream_events import Completed, Phase, Progress
 from roost.gateway.forwarding.choices import Choices
-from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
+from roost.gateway.forwarding.failover import RequestSummary, RerunNeeded, StreamComplete, StreamFailover, summarize_form, summarize_json
 from roost.gateway.forwarding.joining import as_stream, joined
 from roost.gateway.forwarding.service_tier import with_flex_tier
-from roost.gateway.forwarding.summary import RequestSummary, summarize_form, summarize_json
-from roost.gateway.http.call import BODY_COPIES, EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart, time_left_s
-from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_response
-from roost.gateway.http.keepalive import (
+from roost.gateway.http.call import (
+    BODY_COPIES,
     CATCHING_UP,
+    EVENT_STREAM,
     HEARTBEAT_S,
     MIN_OVERLONG_BYTES,
     OVERLONG_QUIET_S,
     QUIET_HEARTBEATS,
+    FullResponse,
+    HttpCall,
+    RawHeaders,
+    Reply,
+    StreamStart,
     keepalive_comment,
     may_be_overlong,
     stream_headers,
+    time_left_s,
     worker_headers,
 )
+from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_response
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.models.expiry import ModelExpirer
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import GatewayEvent, GatewayRequest
 from roost.gateway.router.messages import Forward, RouteOptions, Scheduled
 from roost.relay.json_fields import split_object, value_of
-from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest, scheduled_priority
 from roost.relay.routes import (
     EMBEDDINGS,
     MISSING_ROUTE_STATUSES,
+    PRIVATE_REQUEST_HEADERS,
     TEXT_ROUTES,
+    HttpChunk,
+    HttpRequest,
     ModelIn,
     Route,
     is_translated,
     model_in_path,
+    scheduled_priority,
 )
 from roost.relay.sse import DONE
 from roost.relay.stream_rules import continues_at_stop_strings

@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Summ
 
 from roost.service.auth.tenants import OTHERS
 from roost.service.telemetry.collectors import SnapshotGauge
-from roost.service.telemetry.labels import OTHER, BoundedLabels, cache_children
+from roost.service.telemetry.metrics import OTHER, BoundedLabels, cache_children
 from roost.service.telemetry.queued import QueuedGauge
 
 _TTFT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0, 120.0, 300.0, 600.0)

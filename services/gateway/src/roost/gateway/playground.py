@@ -14,8 +14,8 @@ from roost.gateway.backend import Backend
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR
 from roost.gateway.http.call import FullResponse, HttpCall
 from roost.gateway.http.errors import ApiError, rpc_error_of
+from roost.gateway.requests.admission import OpenRequests
 from roost.gateway.requests.generations import Generations
-from roost.gateway.requests.open_requests import OpenRequests
 from roost.gateway.router.messages import Event, Scheduled
 from roost.gateway.translation.from_chat import ChatOutput, TextPiece, error_of
 from roost.relay.routes import CHAT, COMPLETIONS

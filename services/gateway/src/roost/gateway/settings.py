@@ -8,11 +8,11 @@ from typing import Final, Self
 from pydantic import Field, field_validator, model_validator
 from pydantic_settings import SettingsConfigDict
 
-from roost.client.transport.targets import DEFAULT_TARGET, parse_schedulers
 from roost.cluster.errors import InvalidField
 from roost.cluster.sizes import MAX_SIZE_BYTES
 from roost.flow.config import BACKGROUND_WAIT_S
-from roost.relay.messages import MAX_BODY_BYTES
+from roost.flow.schedulers import DEFAULT_TARGET, parse_schedulers
+from roost.relay.routes import MAX_BODY_BYTES
 from roost.service.auth.docker_host import published_on
 from roost.service.auth.guard import AccessConfig
 from roost.service.process.addresses import is_loopback_host

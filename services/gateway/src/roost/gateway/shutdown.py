@@ -6,8 +6,7 @@ import time
 from typing import Final
 
 from roost.gateway.http.server import HttpServer
-from roost.gateway.requests.admission import Admission
-from roost.gateway.requests.open_requests import OpenRequests
+from roost.gateway.requests.admission import Admission, OpenRequests
 from roost.service.rpc.server import RpcServer
 from roost.service.telemetry.logs import get_logger
 

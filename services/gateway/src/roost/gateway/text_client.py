@@ -16,15 +16,13 @@ from roost.cluster.limits import MAX_PROMPT_BYTES
 from roost.cluster.worker_state import CacheResult
 from roost.flow.errors import GenerationInterrupted
 from roost.flow.stream_events import Completed, Exactness, FinishReason, Resumed, Timings, Usage
-from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
-from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover, summarize_json
 from roost.gateway.http.call import FullResponse
 from roost.gateway.http.errors import ApiError, rpc_error_of
 from roost.gateway.router.messages import Event, Forward, RouteOptions, Scheduled
 from roost.gateway.router.router import Router
 from roost.gateway.translation.from_chat import ChatOutput, error_of
-from roost.relay.messages import HttpChunk, HttpRequest
-from roost.relay.routes import CHAT, COMPLETIONS
+from roost.relay.routes import CHAT, COMPLETIONS, HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 
 _UNSET_IF_ZERO: Final = ("max_tokens", "top_p", "top_k", "stop")

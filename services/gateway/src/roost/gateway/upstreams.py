@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from roost.client import ClusterUnreachable, RoostClient
+from roost.cluster.decision import MAX_EXCLUDED
 from roost.cluster.errors import InvalidField, NoWorkers, RoostError
-from roost.cluster.request import MAX_EXCLUDED
 from roost.cluster.worker_state import Liveness
 
 ADDRESS_TTL_S: Final = 1.0  # address cache lifetime, and so the longest delay before a new worker gets requests

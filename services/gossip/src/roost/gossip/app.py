@@ -14,7 +14,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.console.pages import console
 from roost.gossip.admin import SidecarAdmin
@@ -46,13 +46,12 @@ from roost.placement.plans.registry import parse_plans
 from roost.scheduler.admin.dispatch import CommandDispatcher
 from roost.scheduler.admin.operations import Operations
 from roost.scheduler.admin.streams import CommandIds
-from roost.scheduler.api import SchedulerApi
 from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.scheduler.console_source import SchedulerConsoleSource
 from roost.scheduler.gateway_hub import GatewayHub
 from roost.scheduler.observers import Observer
 from roost.scheduler.recorder import StartJournal, recording
-from roost.scheduler.servicer import SchedulerServicer
+from roost.scheduler.servicer import SchedulerApi, SchedulerServicer
 from roost.scheduler.shell import DeciderShell
 from roost.service.auth.revocations import revoked_by
 from roost.service.auth.tenants import tenant_of_caller

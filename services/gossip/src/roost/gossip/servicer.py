@@ -15,7 +15,7 @@ from roost.scheduler.admin.codec import command_from_wire, command_to_wire, resu
 from roost.scheduler.admin.commands import Command
 from roost.scheduler.admin.servicer import AdminServicer
 from roost.scheduler.admin.streams import WorkerMessage, first_report, serve_stream
-from roost.scheduler.codec import watch_interval
+from roost.scheduler.stream import watch_interval
 from roost.service.codec.report_deltas import ReportReader
 from roost.service.codec.workers import outcome_to_wire
 from roost.service.rpc.incoming import Incoming

@@ -63,7 +63,7 @@ from roost.worker.machine_metrics import MachineMetrics
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_files.download.hub_names import HubNames
 from roost.worker.recipes.entry_changes import ChangeStage
-from roost.worker.requests.tenancy import TenantResolver
+from roost.worker.rpc.codec import TenantResolver
 from roost.worker.rpc.delivery import Deliveries
 from roost.worker.rpc.servicer import WorkerServicer
 from roost.worker.settings import MODELS_VARIABLE, WorkerSettings

@@ -13,7 +13,7 @@ class EffectDriver:
 
     def __init__(self, core: WorkerCore) -> None:
         self.core = core
-        self._observers = defaultdict[type[Effect], list[Callable[[Any], None]]](list)
+        self._observers = defaultdict[type, list[Callable[[Any], None]]](list)
         self._is_dispatching = False
 
     def add_observer[E: Effect](self, observer: Callable[[E], None], *kinds: type[E]) -> None:

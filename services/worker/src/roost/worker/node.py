@@ -22,8 +22,8 @@ from typing import Self
 import grpc
 import structlog
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import RoostError, WorkerUnreachable
-from roost.cluster.request import PlacementRequest
 from roost.cluster.values import copy_as
 from roost.service.codec.decisions import request_to_wire
 from roost.service.errors import from_rpc_error

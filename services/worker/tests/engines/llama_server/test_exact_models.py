@@ -10,7 +10,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.chat import Chat, ChatMessage
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.engines.interface import PrefillDone, Resume
 from roost.worker.engines.upstream.request_body import UpstreamBody

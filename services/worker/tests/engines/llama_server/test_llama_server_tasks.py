@@ -21,7 +21,7 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.model_spec import engine_kind
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.worker.engines.llama_server.model import LlamaServerModel
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.model_files.store.model_store import ModelStore

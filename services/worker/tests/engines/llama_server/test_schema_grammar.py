@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 from tiny_gguf import write_tiny_gguf
 
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.worker.engines.grammar.schema import grammar_of
 from roost.worker.engines.grammar.terminals import integers
 from roost.worker.engines.upstream.request_body import UpstreamBody

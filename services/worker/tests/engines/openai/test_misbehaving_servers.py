@@ -7,7 +7,7 @@ from server_calls import forward, text_of
 from stub_model_server import CHUNK, FINISH, WHOLE, spec_of
 
 from roost.cluster.errors import EngineFailed
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
 JSON = "Content-Type: application/json\r\n"

@@ -17,8 +17,7 @@ from roost.worker.engines.interface import Stalled
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.upstream.connections import open_client
-from roost.worker.engines.upstream.server import Server
-from roost.worker.engines.upstream.ttft_limit import TtftLimit
+from roost.worker.engines.upstream.server import Server, TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
 
 

@@ -10,7 +10,7 @@ from stub_model_server import CHUNK, FINISH, WHOLE, spec_of
 
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.slots import RequestOrigin

@@ -2,7 +2,7 @@
 
 from collections import deque
 
-from roost.worker.engines.upstream.usage_trial import UsageTrial
+from roost.worker.engines.forward.server_quirks import UsageTrial
 
 USAGE = {"stream_options": {"include_usage": True}}
 REJECTION = "extra_forbidden: body, stream_options"

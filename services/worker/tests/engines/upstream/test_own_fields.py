@@ -6,8 +6,7 @@ import pytest
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.errors import InvalidField
-from roost.relay.messages import HttpRequest
-from roost.relay.routes import CHAT
+from roost.relay.routes import CHAT, HttpRequest
 from roost.worker.engines.forward.server_quirks import check_seed
 from roost.worker.engines.upstream.request_body import UpstreamBody
 

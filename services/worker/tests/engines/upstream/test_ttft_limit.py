@@ -3,7 +3,7 @@
 import pytest
 
 from roost.flow.config import SILENCE_S
-from roost.worker.engines.upstream.ttft_limit import CHARACTER_S, MIN_LIMIT_S, SUSPECTED_S, TtftLimit
+from roost.worker.engines.upstream.server import CHARACTER_S, MIN_LIMIT_S, SUSPECTED_S, TtftLimit
 
 SHORT, LONG = 10, 100_000
 

@@ -8,10 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from roost.cluster.decision import Action, Decision
+from roost.cluster.decision import Action, Decision, LastWorker, PlacementRequest, Tenant
 from roost.cluster.errors import HandedOver, NoCapacity, RoostError
 from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, TextBytes, block_ends
-from roost.cluster.request import LastWorker, PlacementRequest, Tenant
 from roost.cluster.rng import Rng
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.cluster.worker_state import CacheResult
@@ -24,7 +23,7 @@ from roost.flow.known_workers import KnownWorkers, LastWorkers
 from roost.flow.schedulers import SchedulerPool
 from roost.flow.stream_events import Completed, FinishReason, Timings, Usage
 from roost.flow.worker_failures import FailureKind, failure_kind_of
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.planes.base import SchedulerClient, SimPlane

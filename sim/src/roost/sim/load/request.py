@@ -4,12 +4,11 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from roost.cluster.conversations import HeldConversation, describe
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, Tenant
 from roost.cluster.errors import RoostError
 from roost.cluster.limits import OVERDUE_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
 from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, TextBytes
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.flow.flow import Flow
 from roost.sim.prefixes import BlockIds
 from roost.worker.core.agent_tasks import PLAIN_STEP, TaskStep

@@ -2,9 +2,8 @@
 
 from typing import Protocol
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.cluster.request import PlacementRequest
 from roost.sim.load.request import SimRequest
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.placement.decider import Decider

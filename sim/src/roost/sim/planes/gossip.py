@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.replica import model_of
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.flow.config import REACH_TIMEOUT_S

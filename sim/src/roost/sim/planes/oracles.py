@@ -9,8 +9,7 @@
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
-from roost.cluster.decision import Action, Decision
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import Action, Decision, PlacementRequest
 from roost.cluster.worker_state import Liveness, WorkerState
 from roost.gossip.core.local_view import ARRIVAL_S, EventSink
 from roost.placement.inputs import Gossiped, RemoteDemand, SchedulerInput

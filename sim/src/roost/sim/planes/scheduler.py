@@ -3,9 +3,8 @@
 import math
 from collections.abc import Callable
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.cluster.request import PlacementRequest
 from roost.placement.decider import Decider
 from roost.placement.effects import CommandEffect, Effect, ResultEffect, WorkerChangedEffect
 from roost.placement.inputs import SchedulerInput

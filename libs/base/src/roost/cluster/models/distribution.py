@@ -17,13 +17,13 @@ from roost.cluster.catalogue import MAX_MODELS, Catalogue
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec, engine_kind
-from roost.cluster.models.aliases import ModelNames, canonical_name, names_by_alias
 from roost.cluster.models.builtin_models import EXTENDED, MARKER
 from roost.cluster.models.groups import ModelGroup, check_nesting
 from roost.cluster.models.hub_pin import COMMIT, pin_in
 from roost.cluster.models.overrides import SET, check_override_is_data, split, with_override, without_names
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.cluster.models.toml_entries import base_model_of, is_override, read_adapter, read_group, read_model, with_preset
+from roost.cluster.names import ModelNames, canonical_name, names_by_alias
 from roost.cluster.values import Table
 
 _SOURCE_KINDS: Final = ("hf", "https", "upload", "path", "quantize", "published")

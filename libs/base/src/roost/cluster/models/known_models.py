@@ -10,9 +10,8 @@ from typing import Any
 
 from roost.cluster.errors import UnknownModel
 from roost.cluster.memory.pools import Holding
-from roost.cluster.models.aliases import canonical_name, names_by_alias
 from roost.cluster.models.builtin_models import simulated_names, unlisted_names
-from roost.cluster.names import nearest_names
+from roost.cluster.names import canonical_name, names_by_alias, nearest_names
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CatalogueModel, ModelStatus
 

@@ -17,13 +17,12 @@ from roost.cluster.model_spec import (
     ModelSpec,
     engine_kind,
 )
-from roost.cluster.models.aliases import canonical_name
 from roost.cluster.models.groups import DEFAULT_MAX_WAIT_S, ModelGroup
 from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.models.request_settings import SAMPLING_FIELDS, ModelVariant, RequestSettings
 from roost.cluster.models.sources import is_gguf, is_server, normalize_entry
-from roost.cluster.names import nearest_names
+from roost.cluster.names import canonical_name, nearest_names
 from roost.cluster.quantities import means_no_limit, parse_count, parse_duration, parse_number
 from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.cluster.sizes import missing_unit, parse_size

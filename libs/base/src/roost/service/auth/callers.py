@@ -1,4 +1,8 @@
-"""Identify a caller by certificate or token or, if neither is configured, by source address."""
+"""Identify a caller by certificate, token or source address, and the operator on whose behalf a gateway makes an admin call.
+
+The gateway calls the cluster with its own identity and names the operator in a header. The cluster honours the header only from the
+role `gateway`, and only for DELEGABLE_METHODS.
+"""
 
 import contextlib
 import ipaddress
@@ -8,13 +12,22 @@ from collections.abc import Collection, Iterable, Mapping
 from contextvars import ContextVar
 from functools import lru_cache
 from typing import Final, NamedTuple, cast
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from roost.cluster.errors import NotAllowed
 from roost.service.auth.roles import Role
 
 SAN_KEY: Final = "x509_subject_alternative_name"  # gRPC's key for the subject alternative names of a verified certificate
 _IDENTITY: Final = re.compile(r"spiffe://(?P<domain>[^/]+)/(?P<role>[a-z]+)/(?P<name>[^/]+)")
+OPERATOR_HEADER: Final = "roost-operator"
+DELEGABLE_METHODS: Final = frozenset(
+    {
+        *(f"/roost.v1.Coordinator/{method}" for method in ("LoadModel", "UnloadModel", "UnpinModel", "DrainWorker")),
+        *(f"/roost.v1.Admin/{method}" for method in ("PutEntry", "DeleteEntry", "GetModelLogs", "ListQuantizations", "InspectSource")),
+        "/roost.v1.Scheduler/ExplainDecision",
+    }
+)
+MAX_NAME_LENGTH: Final = 200
 
 
 class Caller(NamedTuple):
@@ -141,3 +154,22 @@ def is_local_address(host: str) -> bool:
         except OSError:
             return False
     return True
+
+
+def authenticated_operator() -> str:
+    """Return the current caller's name if a token or certificate proves that the caller is an admin, else an empty string.
+
+    Admin rights that come only from a local address or from --insecure do not count.
+    """
+    current = caller.get()
+    return current.name if current is not None and current.role is Role.OPERATOR else ""
+
+
+def delegation_metadata(operator: str) -> tuple[tuple[str, str], ...]:
+    """Return the gRPC metadata that marks a call as made on behalf of the admin named `operator`; no metadata for an empty name."""
+    return ((OPERATOR_HEADER, quote(operator[:MAX_NAME_LENGTH])),) if operator else ()
+
+
+def delegating_operator(metadata: Iterable[tuple[str, str | bytes]]) -> str:
+    """Return the name of the admin on whose behalf a gateway makes this call, from the call's metadata, or an empty string."""
+    return next((unquote(value)[:MAX_NAME_LENGTH] for key, value in metadata if key == OPERATOR_HEADER), "")

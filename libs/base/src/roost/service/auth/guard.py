@@ -18,15 +18,16 @@ from roost.service.auth import callers
 from roost.service.auth.api_keys import KEY_PREFIX, KeyRing
 from roost.service.auth.audit import Audit
 from roost.service.auth.callers import (
+    DELEGABLE_METHODS,
     SAN_KEY,
     Caller,
     authorization_header,
     certified_caller,
+    delegating_operator,
     is_local_peer,
     is_roleless,
     parse_bearer_token,
 )
-from roost.service.auth.delegation import DELEGABLE_METHODS, delegating_operator
 from roost.service.auth.owner import OwnerLookups
 from roost.service.auth.roles import ALSO_AUDITED, OPEN_TO_ALL, PER_CALLER, WITH_SECRETS, Role, roles_for
 from roost.service.auth.token_file import TokenFile

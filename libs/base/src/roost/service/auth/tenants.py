@@ -1,4 +1,4 @@
-"""Load per-tenant limits from a file, reload it on change, and enforce the limits.
+"""Load per-tenant limits from a file, reload it on change, and enforce the limits. Name the owner of a caller's caches.
 
 The file is TOML, with one table per tenant. `[others]` applies to unlisted tenants and to callers without a tenant. Keys:
 
@@ -13,6 +13,7 @@ The file is TOML, with one table per tenant. `[others]` applies to unlisted tena
 For `requests_per_s`, `at_once` and `waiting`, 0 (the default) means unlimited.
 """
 
+import hashlib
 import io
 import re
 import time
@@ -20,18 +21,19 @@ import tomllib
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from roost.cluster.decision import PlacementRequest, Tenant
 from roost.cluster.encodings import table_encoding
 from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
 from roost.cluster.models.toml_lines import TomlLines
 from roost.cluster.names import PRIORITIES
 from roost.cluster.quantities import means_no_limit, parse_count, parse_number, parse_switch
-from roost.cluster.request import PlacementRequest, Tenant
 from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.cluster.values import Table
-from roost.service.auth.callers import caller
+from roost.service.auth.callers import Caller, caller
 from roost.service.auth.roles import Role
 from roost.service.config_reload import ReloadedFile
 from roost.service.process.startup import CannotStart
@@ -278,3 +280,46 @@ def _dotted_name(name: str, table: Mapping[str, object]) -> str:
     while inner := next(((key, value) for key, value in table.items() if isinstance(value, dict)), None):
         name, table = f"{name}.{inner[0]}", inner[1]
     return name[:200]
+
+
+def owner_of(identity: Caller | None) -> str:
+    """Return the owner of a caller's own requests.
+
+    The owner is the caller's tenant or, without one, its own key, token or certificate. Callers without a credential have the owner "". A
+    tenant's owner is its name. Every other owner starts with "#", which no tenant's name can have.
+    """
+    if identity is None:
+        return ""
+    if identity.tenant:
+        return identity.tenant
+    if identity.credential:
+        return _digest(identity.credential)
+    # A certificate is renewed under the same name.
+    return _digest(identity.role.value, identity.name) if identity.name else ""
+
+
+def owner_of_caller() -> str:
+    """Return the owner of the current call."""
+    return owner_of(caller.get())
+
+
+def verified_owner(stated: str | None) -> str | None:
+    """Return the owner of a scheduler's or worker's current request, which `stated` one or None. Return None if nobody is known.
+
+    Gateways and operators act for any owner. What another caller states only divides its own caches.
+    A caller without a credential cannot be verified, so its statement stands.
+    """
+    identity = caller.get()
+    own = owner_of(identity)
+    if identity is None or not own:
+        return stated
+    if stated is None:
+        return own
+    if identity.role in MAY_ACT_FOR_TENANTS:
+        return stated
+    return own if stated in ("", own) else _digest(own, stated)
+
+
+@lru_cache(maxsize=4096)
+def _digest(*parts: str) -> str:
+    return "#" + hashlib.sha256(ascii(parts).encode()).hexdigest()[:32]

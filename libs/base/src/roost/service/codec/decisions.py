@@ -4,13 +4,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from roost.cluster.decision import Action, Decision
+from roost.cluster.decision import MAX_EXCLUDED, NO_WORKERS, Action, Decision, LastWorker, PlacementRequest, Tenant
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.groups import MAX_MEMBERS
 from roost.cluster.names import check_model_name, check_priority, check_worker_name
 from roost.cluster.prefix import TextBytes
 from roost.cluster.replica import replicas_to_wire
-from roost.cluster.request import MAX_EXCLUDED, NO_WORKERS, LastWorker, PlacementRequest, Tenant
 from roost.service.codec.lengths import check_length
 from roost.v1 import messages_pb2, scheduler_pb2, worker_pb2
 

@@ -1,15 +1,16 @@
-"""Server interceptors that map errors to gRPC statuses and record call metrics.
+"""Server interceptors that map errors to gRPC statuses, record call metrics, and read large requests under a `ReceiveLimiter`.
 
 A handler is wrapped once, on its method's first call; after that an interceptor costs 1 dictionary lookup. The wrapper writes streaming
 responses itself, so that a handler's generator is closed as soon as the call ends.
 """
 
 import asyncio
+import contextlib
 import inspect
 import secrets
 import time
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing
 from typing import Final, cast
 
@@ -17,10 +18,12 @@ import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import status_pb2
 
-from roost.cluster.errors import RoostError
+from roost.cluster.errors import InvalidField, RoostError
 from roost.service.errors import internal_status, status_of, to_rpc_status, to_trailers
 from roost.service.process.request_memory import clear_tracebacks
-from roost.service.rpc.streams import malformed_message
+from roost.service.rpc.channels import HEARTBEATS_KEY
+from roost.service.rpc.receive_limit import ReceiveLimiter
+from roost.service.rpc.streams import CallEnded, malformed_message
 from roost.service.telemetry.logs import Logger
 from roost.service.telemetry.metrics import GrpcMetrics
 
@@ -39,6 +42,7 @@ _HANDLER_FACTORIES: Final = {
 _UNREADABLE: Final = object()  # stands in for a request that could not be parsed
 _RETURNS_AWAITABLE: Final = "returns_awaitable"
 _CODE_NAMES: Final = {code.value[0]: code.name for code in grpc.StatusCode}
+HEARTBEAT_S: Final = 1.0
 
 
 def returns_awaitable(behaviour: Behaviour) -> Behaviour:
@@ -218,3 +222,114 @@ def _explicit_code(context: Context) -> str | None:
     if code is None:
         return None
     return code.name if isinstance(code, grpc.StatusCode) else _CODE_NAMES.get(cast("int", code))
+
+
+class ReceiveLimitInterceptor(WrappingInterceptor):
+    """Bounds memory by limiting how many requests to `methods` ("/package.Service/Method") are read from the network at once.
+
+    Each method is registered as client-streaming, which is identical on the wire. gRPC keeps a unary request in memory for the whole call;
+    this way the handler can release it early. Must be the innermost interceptor, because it changes the handler's type.
+    """
+
+    def __init__(
+        self,
+        limiter: ReceiveLimiter | None,
+        methods: Collection[str],
+        others: ReceiveLimiter | None = None,
+        heartbeats: Mapping[str, object] | None = None,
+    ) -> None:
+        """Limit concurrent request uploads: `limiter` covers `methods`, and `others` covers all other unary-request methods.
+
+        `limiter` is None if the server enforces that limit itself. `heartbeats` has, by method, a response to send every second while
+        the request is arriving, so that its caller does not take a slow upload for a silent server.
+        """
+        super().__init__()
+        self._limiter = limiter
+        self._methods = frozenset(methods)
+        self._others = others
+        self._heartbeats = heartbeats or {}
+
+    def wrap_handler(self, method: str, handler: Handler[object, object]) -> Handler[object, object]:
+        """Turn a unary-request handler into a client-streaming one, so that the limiter controls when its request is read."""
+        behaviour = behaviour_of(handler)
+        if behaviour is None or handler.request_streaming or not (method in self._methods or self._others):
+            return handler
+        make = grpc.stream_stream_rpc_method_handler if handler.response_streaming else grpc.stream_unary_rpc_method_handler
+        return make(self.around(method, behaviour), self.deserializer(method, handler), handler.response_serializer)
+
+    def around(self, method: str, behaviour: Behaviour) -> Behaviour:
+        """Receive the request through the limiter, then call the handler."""
+        limiter = self._limiter_for(method)
+        heartbeat = self._heartbeats.get(method)
+
+        async def receive(requests: AsyncIterable[object], context: Context) -> object:
+            if heartbeat is None:
+                return await _receive_single(requests, limiter)
+            heartbeats = _Heartbeats(heartbeat, context)
+            try:
+                request = await _receive_single(requests, limiter)
+            finally:
+                heartbeats.stop()
+            if heartbeats.writing is not None:  # grpcio allows one write at a time
+                await heartbeats.writing
+            return request
+
+        async def receiving(requests: object, context: Context) -> object:
+            return await behaviour(await receive(cast("AsyncIterable[object]", requests), context), context)
+
+        return receiving
+
+    def deserializer(self, method: str, handler: Handler[object, object]) -> Deserialize | None:
+        """Return a request deserializer that also tells the limiter that the request has arrived, so that the next can be read."""
+        read, limiter = super().deserializer(method, handler), self._limiter_for(method)
+        if limiter is None:
+            return read
+
+        def read_and_release(data: bytes) -> object:
+            limiter.release(len(data))
+            return data if read is None else read(data)
+
+        return read_and_release
+
+    def _limiter_for(self, method: str) -> ReceiveLimiter | None:
+        return self._limiter if method in self._methods else self._others
+
+
+class _Heartbeats:
+    """Writes one response every HEARTBEAT_S until `stop`, if the caller has asked for that. Most requests cost only a timer."""
+
+    def __init__(self, response: object, context: Context) -> None:
+        self.writing: asyncio.Task[None] | None = None
+        self._response = response
+        self._context = context
+        self._loop = asyncio.get_running_loop()
+        self._timer = self._loop.call_later(HEARTBEAT_S, self._beat)
+
+    def stop(self) -> None:
+        self._timer.cancel()
+
+    def _beat(self) -> None:
+        if all(key != HEARTBEATS_KEY for key, _ in self._context.invocation_metadata() or ()):  # it may not expect one
+            return
+        if self.writing is None or self.writing.done():
+            self.writing = self._loop.create_task(self._write())
+        self._timer = self._loop.call_later(HEARTBEAT_S, self._beat)
+
+    async def _write(self) -> None:
+        with contextlib.suppress(CallEnded, grpc.aio.BaseError, asyncio.InvalidStateError):  # the read reports the call's end
+            await self._context.write(self._response)
+
+
+async def _receive_single(requests: AsyncIterable[object], limiter: ReceiveLimiter | None) -> object:
+    """Receive a stream's single request. Raises InvalidField if it is missing or malformed."""
+    if limiter is not None:
+        await limiter.acquire()
+    messages = cast("AsyncGenerator[object]", aiter(requests))
+    try:
+        return await anext(messages)
+    except DecodeError:
+        raise malformed_message() from None
+    except StopAsyncIteration:
+        raise InvalidField("message", "is missing: this method requires one request message") from None
+    finally:
+        await messages.aclose()  # the generator keeps a reference to the message

@@ -16,9 +16,8 @@ from roost.service.rpc.channels import MAX_MESSAGE_BYTES, MAX_REPORT_BYTES
 from roost.service.rpc.first_bytes import OnDialIn
 from roost.service.rpc.h2.server.call import NATIVE_CREDENTIALS
 from roost.service.rpc.h2.server.listener import NativeListener
-from roost.service.rpc.interceptors import ErrorInterceptor, MetricsInterceptor, WrappingInterceptor
+from roost.service.rpc.interceptors import ErrorInterceptor, MetricsInterceptor, ReceiveLimitInterceptor, WrappingInterceptor
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front, GrpcListener, Listener
-from roost.service.rpc.receive_interceptor import ReceiveLimitInterceptor
 from roost.service.rpc.receive_limit import ReceiveLimiter
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GrpcMetrics

@@ -1,15 +1,17 @@
-"""Metrics common to all services."""
+"""Metrics common to all services, and a bound on the labels whose values come from users."""
 
 import asyncio
 import gc
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import Final, NoReturn
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.gc_collector import GCCollector
+from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
@@ -18,11 +20,35 @@ from roost.service.config_reload import broken_files
 from roost.service.telemetry import logs
 from roost.service.version import installed_version
 
+MAX_LABELS: Final = 256
+OTHER: Final = "other"
 GAUGES_EVERY_S: Final = 1.0  # one pass over all workers or members; scrapes come every few seconds
 LAG_INTERVAL_S: Final = 0.25
 _MAX_QUEUED_PAUSES: Final = 10_000
 _LAG_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 _RPC_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
+
+
+def cache_children(*metrics: MetricWrapperBase) -> None:
+    """Speed up these metrics' `labels()` with a dict cache, avoiding validation and locking. Their series must never be removed."""
+    for metric in metrics:
+        vars(metric)["labels"] = cache(metric.labels)
+
+
+class BoundedLabels:
+    """Bounds a metric label's cardinality: the first MAX_LABELS values (such as tenant names) are kept, and later ones become `other`."""
+
+    def __init__(self) -> None:
+        self._known: set[str] = set()
+
+    def label_for(self, name: str) -> str:
+        """Return `name` for use as a metric label value, or `other` if MAX_LABELS different names came before it."""
+        if name in self._known:
+            return name
+        if len(self._known) < MAX_LABELS:
+            self._known.add(name)
+            return name
+        return OTHER
 
 
 class GrpcMetrics:

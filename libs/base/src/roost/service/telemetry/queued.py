@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from roost.service.auth.tenants import OTHERS
 from roost.service.telemetry.collectors import SnapshotGauge
-from roost.service.telemetry.labels import BoundedLabels
+from roost.service.telemetry.metrics import BoundedLabels
 
 
 class WaitPlace(enum.Enum):

@@ -11,12 +11,11 @@ import grpc
 
 from roost.client.errors import CallTimedOut, ClusterUnreachable, Failure
 from roost.client.transport.channels import CannotConnect, ChannelCache, connect
-from roost.client.transport.targets import Target
 from roost.cluster.errors import NotLeading, ServerStopping
 from roost.cluster.worker_state import MAX_FAILURE_TEXT
 from roost.flow.config import REACH_TIMEOUT_S, SCHEDULER_FAILOVER_S
-from roost.flow.schedulers import SchedulerPool
-from roost.service.auth.delegation import delegation_metadata
+from roost.flow.schedulers import SchedulerPool, Target
+from roost.service.auth.callers import delegation_metadata
 from roost.service.errors import DETAILS_KEY, from_rpc_error
 from roost.service.rpc.tls_diagnosis import diagnose_tls
 from roost.service.tls import TlsFiles

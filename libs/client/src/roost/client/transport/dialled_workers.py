@@ -15,8 +15,8 @@ from typing import Final
 import grpc
 
 from roost.client.transport.channels import CannotConnect, ChannelCache, NotAsked, connect
-from roost.client.transport.targets import Target
 from roost.cluster.reach import DIAL_OUT, RELAY
+from roost.flow.schedulers import Target
 from roost.service.auth.callers import caller_from_certificate
 from roost.service.auth.revocations import revoked_by
 from roost.service.auth.roles import Role

@@ -13,8 +13,7 @@ from typing import Final, NamedTuple
 import grpc
 
 from roost.client.transport.channels import ChannelCache
-from roost.client.transport.targets import Target
-from roost.flow.schedulers import SchedulerPool
+from roost.flow.schedulers import SchedulerPool, Target
 from roost.service.auth.revocations import PeerCertificate, peer_certificate, revoked_by
 from roost.service.rpc.tls_diagnosis import certificate_at
 from roost.service.tls import TlsFiles

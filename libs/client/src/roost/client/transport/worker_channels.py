@@ -16,9 +16,9 @@ import grpc
 from roost.client.transport.channels import CannotConnect, ChannelCache, NotAsked, connect
 from roost.client.transport.cluster_caller import DIAGNOSIS_S, accepts_connections
 from roost.client.transport.revoked_workers import RevokedWorkers
-from roost.client.transport.targets import Target
 from roost.cluster.reach import DIRECT, UNREACHABLE, has_no_address
 from roost.flow.config import REACH_TIMEOUT_S
+from roost.flow.schedulers import Target
 from roost.service.auth.callers import worker_named_in
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.tls_diagnosis import diagnose_tls

@@ -11,10 +11,10 @@ A wrong try costs little: the client asks again with the context that was exceed
 
 from typing import Final
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.prefix import TokenSize
 from roost.cluster.replica import worker_of
-from roost.cluster.request import PlacementRequest
-from roost.placement.cost.prospects import Prospects
+from roost.placement.cost.costs import Prospects
 from roost.placement.state.fleet import Fleet
 
 SPARSE_TEXT: Final = TokenSize(8.0)  # twice as many bytes a token as English

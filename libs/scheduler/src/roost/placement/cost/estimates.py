@@ -15,11 +15,11 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from roost.cluster.catalogue import MAX_MODELS
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import GGUF_ENGINES, is_external
 from roost.cluster.models.tiers import EXTERNAL, WAKE_BYTES_PER_S, StorageTier
 from roost.cluster.replica import ModelOrReplica, Replica, model_of
-from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.stored_models import has_adapter_loaded, tier_on
 from roost.cluster.tracking.worker_memory import holding_of
 from roost.cluster.view import ClusterView, WorkerEntry

@@ -12,11 +12,11 @@ Results are cached until the worker's next report, for at most CACHE_TTL_S.
 import math
 from collections.abc import Iterable, Iterator, Sequence
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.memory.pools import Footprint
 from roost.cluster.memory.victims import EvictionOrder
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest
 from roost.cluster.tracking.worker_memory import holding_of
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.cost.estimates import WaitEstimator

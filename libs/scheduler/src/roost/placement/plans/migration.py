@@ -18,9 +18,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from roost.cluster.decision import Move
+from roost.cluster.decision import Move, PlacementRequest
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest
 from roost.placement.cost.memory import Victim
 from roost.placement.plans.plan import Plan, PlanContext
 from roost.placement.policies.policy import Choice, Deferral

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.forecast.forecaster import Forecaster

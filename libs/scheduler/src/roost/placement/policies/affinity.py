@@ -4,7 +4,7 @@ Most model routers work this way. It never adds a second replica of a hot model.
 model that is needed next.
 """
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.policies.expected_wait.pending_loads import PendingLoads
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice

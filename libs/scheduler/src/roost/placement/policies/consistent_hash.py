@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.state.candidate import Candidate

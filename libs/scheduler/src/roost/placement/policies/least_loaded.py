@@ -3,7 +3,7 @@
 This spreads requests evenly over slots. With more models than one worker holds, it causes needless loads that evict each other.
 """
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.state.candidate import load

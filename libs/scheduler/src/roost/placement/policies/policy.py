@@ -2,7 +2,7 @@
 
 from typing import ClassVar, Protocol
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.placement.policies.choice import Choice, Deferral, QueueState, unpriced_choice
 from roost.placement.state.candidate import Candidate
 

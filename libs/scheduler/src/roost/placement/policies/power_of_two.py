@@ -4,7 +4,7 @@ It needs no scan and tolerates stale state, because schedulers with the same dat
 ln n requests above the mean. Like least-loaded, it ignores loaded models, so it does poorly with more models than one worker holds.
 """
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.state.candidate import load

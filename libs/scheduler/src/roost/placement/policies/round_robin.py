@@ -7,7 +7,7 @@ so a worker that follows an ineligible one also gets that worker's turns.
 from collections.abc import Iterator
 from itertools import chain
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.state.candidate import Candidate

@@ -5,7 +5,7 @@ requests on many workers: the busiest of n gets about ln n / ln ln n times its s
 model.
 """
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.state.fleet import Fleet

@@ -7,7 +7,7 @@ Weaknesses: a hot model queues 100 deep before it gets another replica. The scor
 unloaded model makes every idle worker load it.
 """
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.state.candidate import Candidate

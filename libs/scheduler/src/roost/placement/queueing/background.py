@@ -12,10 +12,9 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import BACKGROUND_RETRY_S, Decision, PlacementRequest
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
 from roost.cluster.limits import MAX_WAITED_S
-from roost.cluster.request import BACKGROUND_RETRY_S, PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.placement.groups import with_member
 from roost.placement.placer import Placer

@@ -2,7 +2,7 @@
 
 import math
 
-from roost.cluster.request import NO_TENANT, PlacementRequest
+from roost.cluster.decision import NO_TENANT, PlacementRequest
 from roost.placement.queueing.fairness import TenantTurns
 from roost.placement.queueing.model_queue import Ticket
 

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import DeadlineImpossible
-from roost.cluster.request import PlacementRequest
 from roost.placement.cost.estimates import WaitEstimator
 from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.fleet import Fleet

@@ -12,10 +12,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from roost.cluster.decision import Action, Decision
+from roost.cluster.decision import NO_TENANT, Action, Decision, PlacementRequest, Tenant
 from roost.cluster.errors import ModelNotOffered, NoCapacity, NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
-from roost.cluster.request import NO_TENANT, PlacementRequest, Tenant
 from roost.placement.cost.turns import TURN_RULE
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Deferral, QueueState

@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import TenantLimit
 from roost.cluster.names import PRIORITIES
-from roost.cluster.request import Tenant
 
 MAX_ACCOUNTS: Final = 1_000  # beyond this, accounts at or below the virtual time are dropped, which does not affect ordering
 RETRY_S: Final = 1.0  # retry hint for a tenant at its queue limit

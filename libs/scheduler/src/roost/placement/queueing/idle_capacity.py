@@ -16,10 +16,9 @@ from collections.abc import Iterable, Mapping, Sequence, Sized
 from itertools import chain
 from typing import Final
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.replica import Replica, worker_of
-from roost.cluster.request import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome, ModelStatus
 from roost.placement.cost.memory import Victim

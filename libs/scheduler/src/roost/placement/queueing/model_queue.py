@@ -5,7 +5,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from roost.cluster.request import NO_TENANT, PlacementRequest, Tenant
+from roost.cluster.decision import NO_TENANT, PlacementRequest, Tenant
 from roost.placement.queueing.fairness import FairShareKey, QueueHead, Shares, served_meanwhile
 from roost.placement.queueing.priority_queue import PriorityQueue, QueueHandle
 

@@ -7,7 +7,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.effects import RerouteEffect
 from roost.placement.placer import Placer

@@ -14,8 +14,8 @@ gossip delay.
 import math
 from typing import NamedTuple
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.placement.effects import RerouteEffect
 from roost.placement.placer import Placer

@@ -8,9 +8,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from roost.cluster.decision import Action, Decision
+from roost.cluster.decision import Action, Decision, PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import DecisionOutcome
 from roost.placement import inputs
 from roost.placement.effects import ResultEffect

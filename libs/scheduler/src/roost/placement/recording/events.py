@@ -5,9 +5,8 @@ Times are seconds on the scheduler's own clock. Entries are immutable, so they c
 
 from typing import NamedTuple
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.cluster.request import PlacementRequest
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import DeciderSnapshot
 from roost.placement.inputs import SchedulerInput

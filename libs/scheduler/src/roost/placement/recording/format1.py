@@ -8,8 +8,8 @@ from contextlib import suppress
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import NoWorkers, RoostError
-from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import DecisionOutcome, Liveness, WorkerState
 from roost.placement import inputs
 from roost.placement.decider import Decider

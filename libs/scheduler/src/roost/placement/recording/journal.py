@@ -6,9 +6,8 @@ It and the replay then start from exactly the same state.
 
 from collections.abc import Callable, Iterable
 
-from roost.cluster.decision import Decision
+from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.cluster.request import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.decider import Decider
 from roost.placement.effects import Effect, ResultEffect

@@ -5,8 +5,8 @@ from dataclasses import replace
 from itertools import zip_longest
 from typing import NamedTuple
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.cluster.request import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.cluster.view import ClusterView
 from roost.placement.decider import Decider

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, cast
 
-from roost.cluster.request import GroupChoice, LastWorker, PlacementRequest, Tenant
+from roost.cluster.decision import GroupChoice, LastWorker, PlacementRequest, Tenant
 from roost.placement.recording.state_json import Fields, Json, columns
 
 

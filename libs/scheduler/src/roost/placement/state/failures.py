@@ -8,9 +8,9 @@ reload or a restart.
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.gpu_status import SKIPPED_FOR_LOST_GPU
 from roost.cluster.replica import ModelOrReplica
-from roost.cluster.request import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.cluster.worker_state import ModelFailure, WorkerState
 from roost.placement.state.candidate import Candidate

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.state.candidate import Candidate, Group, load
 from roost.placement.state.fleet import Fleet, FleetListener

@@ -8,8 +8,8 @@ import math
 from collections import OrderedDict
 from typing import Final, cast
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.prefix import BLOCK_BYTES, NO_TEXT, TextBytes, block_ends
-from roost.cluster.request import PlacementRequest
 from roost.cluster.values import value
 
 BLOCKS_PER_WORKER: Final = 16_384  # about 1,000 conversations of 5,000 tokens, which is more than a worker keeps

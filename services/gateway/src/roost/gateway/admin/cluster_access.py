@@ -4,8 +4,8 @@ import asyncio
 import socket
 from collections.abc import Sequence
 
-from roost.client.transport.targets import parse_schedulers
 from roost.cluster.config_entries import KEY, TENANT, parse_settings
+from roost.flow.schedulers import parse_schedulers
 from roost.gateway.admin.running import RunningRequests
 from roost.gateway.settings import GatewaySettings
 from roost.service.auth.api_keys import KeyRing

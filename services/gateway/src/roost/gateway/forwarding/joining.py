@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from roost.flow.errors import GenerationInterrupted
-from roost.gateway.forwarding.summary import RequestSummary, summarize_json
+from roost.gateway.forwarding.failover import RequestSummary, summarize_json
 from roost.gateway.http.call import JSON, FullResponse, RawHeaders, Reply, StreamStart
 from roost.gateway.http.errors import ApiError
 from roost.relay.deltas import JoinedResponse

@@ -1,4 +1,4 @@
-"""One HTTP request as a handler sees it, with its id and deadline, and the parts of the reply that the handler yields."""
+"""One HTTP request as a handler sees it, and its reply: the parts that the handler yields, and what the gateway adds to them."""
 
 import json
 import math
@@ -7,14 +7,18 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
+from urllib.parse import quote
 
 from starlette.types import Scope
 
+from roost.client import Decision
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_request_id
 from roost.cluster.quantities import parse_duration
+from roost.cluster.sizes import format_size
 from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
+from roost.flow.stream_events import Phase, Progress
 from roost.gateway.router.messages import Event
 from roost.service.process.slices import collect_in_slices
 
@@ -26,6 +30,16 @@ BODY_COPIES: Final = 3  # while a request runs: the body, the message to the wor
 TIMEOUT_HEADER: Final = b"x-roost-timeout"
 MAX_HEADER_TIMEOUT_S: Final = 86_400.0
 _IMPLICIT_UNITS_S: Final[Mapping[bytes, float]] = {b"x-stainless-read-timeout": 1.0, b"x-envoy-expected-rq-timeout-ms": 0.001}
+# A comment starts the stream with status 200, so the first heartbeats (1 per second) are skipped: a rejection keeps its own status.
+QUIET_HEARTBEATS: Final = 3
+OVERLONG_QUIET_S: Final = 50.0  # proxies usually wait 60 s
+MIN_OVERLONG_BYTES: Final = 4096
+TOKEN_BYTES: Final = 3.5  # as in source code; prose has more
+HEARTBEAT_S: Final = 1.0
+CATCHING_UP: Final = b": running the request again after a failover\n\n"
+_WORKER: Final = b"x-roost-worker"
+MODEL_HEADER: Final = b"x-roost-model"
+_PHASES: Final = {Phase.LOADING: "loading", Phase.QUEUED: "waiting for", Phase.PREFILL: "reading the prompt for", Phase.DECODE: "running"}
 
 
 @dataclass(slots=True)
@@ -141,3 +155,34 @@ def request_id_of(scope: Scope) -> str:
         else:
             return given
     return secrets.token_hex(16)
+
+
+def may_be_overlong(body: bytes, context_tokens: int) -> bool:
+    """Return whether a request's text probably exceeds a context. Only the model's server can tell, and agents compact at its status."""
+    characters = len(body) - 5 * body.count(b"\\u")  # JSON may spend 6 bytes on one
+    return 0 < context_tokens * TOKEN_BYTES < characters and b";base64," not in body and b'"base64"' not in body
+
+
+def keepalive_comment(progress: Progress, model: str, heartbeats: int) -> bytes:
+    """Return an SSE comment that keeps a waiting stream alive through proxies, or b"" during the first seconds of the wait."""
+    if heartbeats < QUIET_HEARTBEATS:
+        return b""
+    eta = f", ready in {progress.eta_s:.0f} s" if progress.eta_s >= 1 else ""
+    if 0 < progress.fetch_total_bytes <= progress.fetched_bytes:
+        return f": verifying or converting {model}\n\n".encode()
+    if progress.fetched_bytes or progress.fetch_total_bytes:
+        total = f" of {format_size(progress.fetch_total_bytes)}" if progress.fetch_total_bytes else ""
+        return f": fetching {model}, {format_size(progress.fetched_bytes)}{total}{eta}\n\n".encode()
+    ahead = f", {progress.ahead} ahead" if progress.ahead else ""
+    return f": {_PHASES.get(progress.phase, 'working on')} {model}{ahead}{eta}\n\n".encode()
+
+
+def stream_headers(routing: RawHeaders, first_part: bytes) -> RawHeaders:
+    """Return the `worker_headers` of a stream. One that starts with a keep-alive comment names no worker or model, as that may change."""
+    return [header for header in routing if header[0] not in (_WORKER, MODEL_HEADER)] if first_part.startswith(b":") else routing
+
+
+def worker_headers(decision: Decision) -> RawHeaders:
+    """Return the response headers that name the chosen worker, the scheduler's action and, for a group, the chosen model."""
+    headers = [(_WORKER, decision.worker_id.encode("latin-1", "replace")), (b"x-roost-action", decision.action.value.encode())]
+    return [*headers, (MODEL_HEADER, quote(decision.model, safe="/:@+").encode())] if decision.model else headers

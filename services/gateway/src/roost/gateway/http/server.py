@@ -1,4 +1,4 @@
-"""The gateway's uvicorn server: one address, no signal handlers or logging of its own, and a bounded shutdown."""
+"""The gateway's uvicorn server: one address, batched writes, no signal handlers or logging of its own, and a bounded shutdown."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,6 @@ from starlette.types import ASGIApp, Scope
 from uvicorn._types import ASGISendEvent
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
-from roost.gateway.corking import CorkedTransport
 from roost.service.auth.callers import certificate_names
 from roost.service.auth.revocations import RevokedCertificates, drop_when_revoked, revoked_by
 from roost.service.process.addresses import check_free, family_of, join, stop_listening
@@ -21,6 +20,7 @@ from roost.service.process.startup import PortTaken
 from roost.service.rpc.server_tls import server_context
 from roost.service.tls import TlsFiles
 
+MAX_BUFFERED_BYTES: Final = 16 * 1024  # larger writes go straight to the transport, so that it can apply backpressure
 BACKLOG: Final = 4096  # 1,000 clients may connect at once
 NOT_HTTP_MESSAGE: Final = "Not a valid HTTP/1.1 request. Is the client using TLS (https instead of http) or HTTP/2?"
 MAX_HEAD_BYTES: Final = 64 * 1024  # may be exceeded by one read; proxies' cookies and tokens take a few KB
@@ -32,6 +32,49 @@ CERTIFICATE_NAMES: Final = "roost.certificate_names"  # ASGI scope key: the veri
 DISCONNECT_CALLBACKS: Final = "roost.disconnect_callbacks"  # scope key: a set; each is removed and called when the client disconnects
 FLUSH_S: Final = 1.0  # the least time that connections get at shutdown to deliver their last bytes
 DISCONNECT_POLL_S: Final = 0.05
+
+
+class CorkedTransport:
+    """Wraps a transport and buffers small writes. The buffer is flushed before the transport closes.
+
+    Socket writes are half of the gateway's work per token. An overloaded gateway has several tokens ready per stream, so batching them
+    helps it catch up. Otherwise, the only effect is that each token is sent 1 iteration later.
+    """
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport = transport
+        self._soon = asyncio.get_running_loop().call_soon
+        self._buffer: list[bytes] = []
+        self._buffered_bytes = 0
+
+    def write(self, data: bytes) -> None:
+        """Buffer data, and send it in order no later than the next loop iteration."""
+        if self._buffered_bytes + len(data) >= MAX_BUFFERED_BYTES:
+            self._flush()
+            self._transport.write(data)
+            return
+        if not self._buffer:
+            self._soon(self._flush)
+        self._buffer.append(data)
+        self._buffered_bytes += len(data)
+
+    def close(self) -> None:
+        """Flush the buffer and close the transport."""
+        self._flush()
+        self._transport.close()
+
+    def _flush(self) -> None:
+        data = b"".join(self._buffer)
+        self._buffer.clear()
+        self._buffered_bytes = 0
+        if data and not self._transport.is_closing():
+            self._transport.write(data)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._transport, name)
+
+    def __repr__(self) -> str:
+        return f"<CorkedTransport {self._buffered_bytes} bytes buffered for {self._transport!r}>"
 
 
 class _Unchunked(RequestResponseCycle):

@@ -11,8 +11,8 @@ import msgspec
 from roost.client import ModelSnapshot, RoostClient
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import may_have_http_server
-from roost.cluster.models.aliases import canonical_name, names_by_alias, spelled
 from roost.cluster.models.groups import GROUP, MAX_MEMBERS, ModelGroup, members_of
+from roost.cluster.names import canonical_name, names_by_alias, spelled
 from roost.gateway.router.messages import Forward
 from roost.relay.json_fields import split_object
 from roost.service.process.slices import collect_in_slices

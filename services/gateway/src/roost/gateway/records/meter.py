@@ -13,10 +13,8 @@ from roost.flow.config import MIN_SILENCE_S
 from roost.flow.effects import Pause
 from roost.flow.stream_events import Accepted, Completed, Phase, Progress
 from roost.gateway.router.messages import Forward, Scheduled
-from roost.relay.json_fields import split_object
-from roost.relay.media import MEDIA_BYTES, with_short_media
-from roost.relay.messages import HttpChunk
-from roost.relay.routes import ModelIn, Route, Task, find_route
+from roost.relay.json_fields import MEDIA_BYTES, split_object, with_short_media
+from roost.relay.routes import HttpChunk, ModelIn, Route, Task, find_route
 
 MIN_WORK_S: Final = 0.5  # an attempt that fails sooner, without output, was turned away
 DEFAULT_TOKENS_PER_S: Final = 10.0  # of a model that has not been measured: low, so that nobody pays too much

@@ -23,8 +23,8 @@ from roost.service.auth.tenants import OTHERS
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
 from roost.service.records.queries import GAVE_UP, holder_of
 from roost.service.records.sender import TICK_S, RecordSender
-from roost.service.telemetry.labels import BoundedLabels, cache_children
 from roost.service.telemetry.logs import get_logger
+from roost.service.telemetry.metrics import BoundedLabels, cache_children
 from roost.service.tls import TlsFiles
 from roost.v1.records_pb2 import AddRecordsRequest, AddRecordsResponse, KeyTokens
 

@@ -9,8 +9,7 @@ from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.requests.generations import Generations
 from roost.service.auth.api_keys import KeyRing
 from roost.service.records.queries import REPORT_RUNNING_S
-from roost.service.telemetry.labels import OTHER
-from roost.service.telemetry.metrics import GAUGES_EVERY_S
+from roost.service.telemetry.metrics import GAUGES_EVERY_S, OTHER
 from roost.service.telemetry.queued import QueuedRequest, WaitPlace
 
 LIST_RETRY_S: Final = 5.0

@@ -36,11 +36,9 @@ from roost.gateway.requests.key_checks import KeyChecks
 from roost.gateway.requests.reporting import RequestReporter
 from roost.gateway.requests.request import WAITING, GatewayEvent, GatewayLimits, GatewayRequest, ServedRequest
 from roost.gateway.router.router import Router
-from roost.relay.messages import HttpChunk
-from roost.relay.routes import is_translated
+from roost.relay.routes import HttpChunk, is_translated
 from roost.service.auth.callers import caller_label
-from roost.service.auth.ownership import owner_of
-from roost.service.auth.tenants import Tenants, tenant_of_caller
+from roost.service.auth.tenants import Tenants, owner_of, tenant_of_caller
 from roost.service.errors import status_of
 from roost.service.records.queries import GAVE_UP
 

@@ -6,7 +6,7 @@ from typing import Final
 from roost.flow.stream_events import Completed
 from roost.gateway.router.messages import Event, RouteOptions
 from roost.relay import routes
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.service.telemetry.tracing import OpenSpan, Spans
 
 PROVIDER: Final = "roost"

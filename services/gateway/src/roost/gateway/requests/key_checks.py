@@ -8,7 +8,7 @@ from roost.flow.stream_events import Accepted, Phase, Progress
 from roost.gateway.models.limits import ModelLimits
 from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.router.messages import Event, Scheduled
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.service.auth.callers import Caller
 
 Events = AsyncGenerator[Event | HttpChunk]

@@ -20,8 +20,8 @@ from roost.gateway.records.recorder import EndedRun, RequestRecorder, RunningMar
 from roost.gateway.requests.request import ServedRequest
 from roost.service.auth.tenants import tenant_of_caller
 from roost.service.records.queries import GATEWAY_LOST, GAVE_UP, NOT_FAILED, REPORT_RUNNING_S
-from roost.service.telemetry.labels import OTHER
 from roost.service.telemetry.logs import get_logger
+from roost.service.telemetry.metrics import OTHER
 from roost.service.telemetry.tracing import Spans, trace_id
 
 EARLY_REPORT_S: Final = 0.1  # between two reports out of turn, each of which costs the database a transaction

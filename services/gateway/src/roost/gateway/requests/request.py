@@ -17,8 +17,7 @@ from roost.gateway.records.meter import Meter
 from roost.gateway.records.recorder import EndedRun, RunningMark, runs_of_call
 from roost.gateway.requests.inference_span import InferenceSpan, begin_inference_span
 from roost.gateway.router.messages import Event, Forward, RouteOptions, Scheduled
-from roost.relay.messages import HttpChunk, HttpRequest
-from roost.relay.routes import MISSING_ROUTE_STATUSES
+from roost.relay.routes import MISSING_ROUTE_STATUSES, HttpChunk, HttpRequest
 from roost.service.auth.callers import caller
 from roost.service.errors import MAX_TEXT_BYTES, truncate_utf8
 from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, traceparent

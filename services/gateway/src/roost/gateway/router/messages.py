@@ -23,7 +23,7 @@ from roost.flow.stream_events import (
     Timings,
     Usage,
 )
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.routes import HttpChunk, HttpRequest
 from roost.relay.stream_rules import Mobility, mobility_of
 from roost.service.codec.workers import CACHE_RESULT_OF
 from roost.v1 import worker_pb2

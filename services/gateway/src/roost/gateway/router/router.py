@@ -15,25 +15,24 @@ from roost.client.codec import decision_from_wire
 from roost.client.errors import ClusterUnreachable
 from roost.client.results import Decision
 from roost.client.transport.channels import CannotConnect, ChannelCache
-from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_target
 from roost.cluster.conversations import describe
+from roost.cluster.decision import LastWorker, PlacementRequest
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.names import check_model_name
 from roost.cluster.prefix import PromptHashes, hash_prompt, hash_session
-from roost.cluster.request import LastWorker, PlacementRequest
 from roost.cluster.rng import Rng
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.flow.config import BACKGROUND_WAIT_S, MAX_ATTEMPTS, SILENCE_S, WAITING_SILENCE_S, FlowConfig
 from roost.flow.effects import CallScheduler
 from roost.flow.flow import Flow
 from roost.flow.known_workers import KnownWorker, KnownWorkers, LastWorkers
+from roost.flow.schedulers import LOCAL_CLUSTER, Target, parse_target
 from roost.flow.stream_events import Completed, ResumePolicy
 from roost.gateway.router.messages import Event, Forward, RouteOptions, envelope_of
 from roost.gateway.router.run import GenerationRun
 from roost.gateway.router.schedule_stream import PendingSchedule, ScheduleStreams
-from roost.relay.messages import HttpChunk
-from roost.relay.routes import input_bytes_of
+from roost.relay.routes import HttpChunk, input_bytes_of
 from roost.service.codec.decisions import request_to_wire
 from roost.service.peer_network import address_for_client
 from roost.service.tls import TlsFiles

@@ -16,20 +16,19 @@ from roost.client.transport.cluster_caller import (
     is_transport_failure,
 )
 from roost.client.transport.revoked_workers import RevokedWorkers
-from roost.client.transport.targets import Target
 from roost.client.transport.worker_channels import WorkerChannels
 from roost.cluster.errors import ModelLoadFailed, NotServedHere, RoostError
 from roost.flow.effects import CallScheduler, CallWorker, Continue, Effect, Emit, Fail, Pause
 from roost.flow.errors import is_deadline_miss
 from roost.flow.events import FlowEvent, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
+from roost.flow.schedulers import Target
 from roost.flow.stream_events import Completed
 from roost.flow.worker_failures import FailureKind, failure_kind_of
-from roost.gateway.router.deadline_timer import DeadlineTimer
-from roost.gateway.router.failover_check import FailoverCheck
+from roost.gateway.router.failover_check import DeadlineTimer, FailoverCheck
 from roost.gateway.router.messages import Event, Forward, Scheduled, attempt_to_wire, event_from_wire
 from roost.gateway.router.schedule_stream import PendingSchedule
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.relay.stream_rules import Mobility
 from roost.service.auth.revocations import PeerCertificate
 from roost.service.errors import RemoteError, from_rpc_error, retry_after_s

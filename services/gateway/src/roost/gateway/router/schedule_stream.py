@@ -17,10 +17,10 @@ from roost.client.errors import Failure
 from roost.client.results import Decision
 from roost.client.transport.channels import CannotConnect, ChannelCache, connect
 from roost.client.transport.cluster_caller import TRY_NEXT_ERRORS, diagnose_connection, failure_of, is_token_rejected
-from roost.client.transport.targets import Target
 from roost.cluster.errors import RoostError
 from roost.flow.config import REACH_TIMEOUT_S
 from roost.flow.events import Decided, SchedulerRejected, Unreachable
+from roost.flow.schedulers import Target
 from roost.flow.stream_events import Phase, Progress
 from roost.service.errors import from_refusal
 from roost.service.peer_network import is_on_peer_network

@@ -21,8 +21,7 @@ from roost.gateway.requests.reporting import early_result_of
 from roost.gateway.translation.from_chat import error_of, read_full_response
 from roost.gateway.translation.grpc_request import Request
 from roost.gateway.translation.grpc_response import GrpcResponseWriter
-from roost.relay.messages import WARNING_HEADER
-from roost.relay.routes import CHAT, Route
+from roost.relay.routes import CHAT, WARNING_HEADER, Route
 from roost.service.telemetry.tracing import enter_trace
 
 PROTOCOL: Final = "grpc"

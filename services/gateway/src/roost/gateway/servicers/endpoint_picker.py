@@ -10,7 +10,7 @@ from grpc import aio
 
 from roost.cluster.errors import InvalidField, NotAllowed, RoostError
 from roost.cluster.names import MAX_REQUEST_ID
-from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.forwarding.failover import summarize_json
 from roost.gateway.http.errors import ApiError, api_error_of
 from roost.gateway.models.limits import ModelLimits
 from roost.gateway.upstreams import UpstreamPicker

@@ -10,7 +10,7 @@ from typing import Final
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import LLAMA_SERVER
 from roost.gateway.backend import Backend, is_route_missing, may_accept_translation
-from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.forwarding.failover import summarize_json
 from roost.gateway.forwarding.system_text import with_plain_system_prompt
 from roost.gateway.http.call import EVENT_STREAM, JSON, FullResponse, Handler, HttpCall, Reply, StreamStart
 from roost.gateway.http.errors import ApiError

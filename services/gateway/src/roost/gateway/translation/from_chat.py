@@ -10,7 +10,7 @@ from roost.gateway.http.call import FullResponse, RawHeaders, Reply
 from roost.gateway.http.errors import ApiError, api_error_of_response
 from roost.gateway.translation.to_chat import Json
 from roost.relay.logprobs import from_completion_logprobs
-from roost.relay.messages import WARNING_HEADER
+from roost.relay.routes import WARNING_HEADER
 from roost.relay.tool_calls import JoinedCall, ToolCallJoiner
 
 

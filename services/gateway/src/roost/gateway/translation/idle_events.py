@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from roost.cluster.values import table
-from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.forwarding.failover import summarize_json
 from roost.gateway.http.call import HttpCall
 from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, Route
 from roost.relay.sse import split_events, write_event

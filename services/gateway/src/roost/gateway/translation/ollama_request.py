@@ -11,8 +11,8 @@ from msgspec import Meta, Raw, Struct
 from roost.cluster.chat import MAX_MESSAGES
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI
-from roost.cluster.models.field_names import meant_by, respelled
 from roost.cluster.models.ollama_options import option_fields
+from roost.cluster.models.request_settings import meant_by, respelled
 from roost.gateway.forwarding.system_text import with_one_system_message
 from roost.gateway.translation.ollama_durations import keep_alive_s
 from roost.gateway.translation.to_chat import (

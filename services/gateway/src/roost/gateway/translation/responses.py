@@ -27,7 +27,7 @@ from roost.gateway.translation.responses_from_chat import ResponseBuilder
 from roost.gateway.translation.responses_to_chat import RESPONSES_NAMES, echoed_fields, needs_rearranging, translate_request
 from roost.relay.json_fields import is_set, split_object, value_of
 from roost.relay.routes import CHAT, RESPONSES
-from roost.service.auth.ownership import owner_of_caller
+from roost.service.auth.tenants import owner_of_caller
 from roost.service.process.request_memory import RequestMemory
 
 TRANSLATE_FOR_S: Final = 60.0  # after a model's server lacked the route

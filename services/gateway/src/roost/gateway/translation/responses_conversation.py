@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Raw
 
 from roost.cluster.errors import InvalidField
-from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.forwarding.failover import summarize_json
 from roost.gateway.http.errors import ApiError, failed_response_events
 from roost.gateway.peers.response_store import CONVERSATION, ITEM, ResponseStore, StoredResponse
 from roost.gateway.peers.responses import Reserve, SharedResponses

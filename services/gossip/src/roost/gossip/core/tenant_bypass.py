@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.placement.decider import Decider
 
 BACKLOG_PER_SLOT: Final = 4  # queued requests per slot that count as a backlog

@@ -40,7 +40,6 @@ from roost.service.codec.catalogue import catalogue_model_from_wire, catalogue_m
 from roost.service.codec.conversations import conversation_from_wire, conversation_to_wire
 from roost.service.codec.memory_pools import footprint_to_wire, pool_from_wire, pool_to_wire
 from roost.service.codec.storage import rates_from_wire, rates_to_wire, stored_model_from_wire, stored_model_to_wire
-from roost.service.codec.work import speeds_from_wire, speeds_to_wire, typical_from_wire, typical_to_wire, work_to_wire
 from roost.service.codec.workers import (
     GPU_SOURCE_OF,
     GPU_SOURCES,
@@ -48,7 +47,12 @@ from roost.service.codec.workers import (
     counters_from_wire,
     counters_to_wire,
     model_from_wire,
+    speeds_from_wire,
+    speeds_to_wire,
     tasks_to_wire,
+    typical_from_wire,
+    typical_to_wire,
+    work_to_wire,
 )
 from roost.v1 import gossip_pb2, messages_pb2
 

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from msgspec import Raw
 
 from roost.cluster.prefix import TOKEN_BYTES
-from roost.relay.media import with_short_media
+from roost.relay.json_fields import with_short_media
 from roost.relay.routes import COMPLETIONS, INFILL, LLAMA_COMPLETION, Task
 from roost.worker.core.memory.options import DENSE_FACTOR, NO_NEED, CacheNeed
 from roost.worker.engines.upstream.generation_body import GENERATING_PATHS, GenerationBody

@@ -9,7 +9,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, MAX_CONTEXT_TOKENS, engine_kind
 from roost.cluster.models.auto_size import RESPONSE_TOKENS, AutoSize
 from roost.cluster.prefix import TOKEN_BYTES
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.worker.context.demand import ContextDemand, demand_of, unpausable_tokens
 from roost.worker.context.overflow import (
     exceeded_context,

@@ -12,8 +12,7 @@ import msgspec
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.cluster.worker_state import PromptCacheMiss
-from roost.relay.json_fields import Fields
-from roost.relay.media import with_short_media
+from roost.relay.json_fields import Fields, with_short_media
 from roost.worker.conversations.matching import NEAR_BYTES, Conversation, Owner, common_prefix_length
 
 MAX_PROMPTS: Final = 128

@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from roost.cluster.conversations import HeldConversation
+from roost.cluster.decision import NO_TENANT, Tenant
 from roost.cluster.prefix import NO_TEXT, PromptHashes, TextBytes
 from roost.cluster.replica import Replica
-from roost.cluster.request import NO_TENANT, Tenant
 from roost.cluster.tracking.run_times import RunEstimate
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.priority_queue import QueueHandle

@@ -10,9 +10,9 @@ Background jobs have a queue of their own, and get the slots that no other job c
 
 from collections.abc import Callable
 
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import NoCapacity
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.placement.queueing.fairness import TenantTurns
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.concurrency import MAX_SLOTS, Concurrency

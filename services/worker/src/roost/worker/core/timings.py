@@ -6,8 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from roost.cluster.replica import ModelOrReplica, model_of
-from roost.cluster.tracking.change_log import ChangeLog
-from roost.cluster.tracking.table_versions import SMALL, edited
+from roost.cluster.tracking.table_versions import SMALL, ChangeLog, edited
 from roost.cluster.work import ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ENOUGH_SAMPLES, MAX_KV_TOKEN_BYTES, MIN_DURATION_S, ModelTiming
 from roost.worker.core.measurements import MovingTime

@@ -43,6 +43,7 @@ from roost.worker.core.jobs import Holder, IncomingRequest, Job, OpenPrompt
 from roost.worker.core.loading.commands import LoadCommands
 from roost.worker.core.loading.fetches import ModelFetches
 from roost.worker.core.loading.lifecycle import ModelLifecycle
+from roost.worker.core.measurements import KnownPrompt
 from roost.worker.core.memory.growth import CacheGrowth
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions
 from roost.worker.core.memory.resizer import ModelResizer
@@ -54,7 +55,6 @@ from roost.worker.core.replicas import replica_for
 from roost.worker.core.reporting.conversations import ConversationTracker, KvInventory
 from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.core.reporting.failures import ModelFailures
-from roost.worker.core.reporting.prompt_sizes import KnownPrompt
 from roost.worker.core.reporting.work import WorkTracker
 from roost.worker.core.slots import Slots
 from roost.worker.core.time_estimates import TimeEstimates

@@ -13,8 +13,8 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.worker_state import PromptCacheMiss
 from roost.flow.stream_events import FinishReason, ResumePolicy
-from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
+from roost.relay.routes import HttpChunk
 from roost.worker.byte_chunks import ByteChunks
 from roost.worker.core.timings import SpareUse
 from roost.worker.engines.upstream.request_body import UpstreamBody

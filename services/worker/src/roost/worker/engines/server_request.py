@@ -7,8 +7,7 @@ from typing import Any, Final, Self
 
 from roost.cluster.errors import EngineFailed
 from roost.relay.json_fields import join_object, raw, split_object
-from roost.relay.messages import HttpRequest
-from roost.relay.routes import Task, paths_of
+from roost.relay.routes import HttpRequest, Task, paths_of
 from roost.relay.stream_rules import Continues
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.interface import Exported, Finished, KvCache, Paused, Resume

@@ -1,25 +1,34 @@
-"""Send a request that has been granted to its model, as many times as its response takes.
+"""Wait until a request is granted, and send it to its model as many times as its response takes.
 
 It is sent again after each segment of a paused response, and after a rejection that a larger KV cache or a lower limit puts right. In
 between, it may go back to the queue: for a restart, or until other requests have freed some of the cache.
 """
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, NotServedHere, RoostError
+from roost.cluster.errors import (
+    EngineFailed,
+    HandedOver,
+    InvalidField,
+    ModelLoadFailed,
+    NotServedHere,
+    RoostError,
+)
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.flow.stream_events import FinishReason
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.service.telemetry.logs import get_logger
 from roost.worker.context.overflow import is_cache_full
 from roost.worker.context.request_fit import RequestFit, error_for_client, message_of_response, response_for_client
 from roost.worker.core.cache.residency import Cause
-from roost.worker.core.jobs import Job
+from roost.worker.core.effects import Effect, Grant, Ready, Reject
+from roost.worker.core.jobs import Holder, Job
 from roost.worker.core.memory.options import STEP_TOKENS, CacheNeed
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
@@ -31,7 +40,6 @@ from roost.worker.execution.cache_user import JobCacheUser
 from roost.worker.execution.kv_transfer import PendingKvCache
 from roost.worker.execution.preparation import ModelPreparation
 from roost.worker.execution.stream_recorder import StreamRecorder
-from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.kvcache.admission import AFTER_RESTART, Shortage
 from roost.worker.metrics import WorkerMetrics
@@ -41,6 +49,45 @@ from roost.worker.requests.progress import RequestProgress
 LOGGED_WAIT_S: Final = 1.0
 
 log = get_logger()
+
+
+class Waiters:
+    """Holds one future for each request or load command, from its admission to its release."""
+
+    def __init__(self, driver: EffectDriver, *, clock: Callable[[], float]) -> None:
+        self._driver = driver
+        self._core = driver.core
+        self._clock = clock
+        self._waiting: dict[Holder, asyncio.Future[None]] = {}
+        driver.add_observer(self._handle_effect, Grant, Ready, Reject)
+
+    def wait(self, holder: Holder) -> asyncio.Future[None]:
+        """Return a future that resolves when a queued request may run, or when the model of a load command is ready."""
+        future = self._waiting[holder] = asyncio.get_running_loop().create_future()
+        self._driver.dispatch()
+        return future
+
+    def release(self, holder: Holder, *, is_ok: bool = False) -> None:
+        """End a request or load command, and free its slot and its hold on the model."""
+        future = self._waiting.pop(holder)
+        if future.done() and not future.cancelled():
+            future.exception()  # mark the exception as retrieved; its caller is gone
+        self._core.release(holder, self._clock(), is_ok=is_ok)
+        self._driver.dispatch()
+
+    def _handle_effect(self, effect: Effect) -> None:
+        match effect:
+            case Grant(holder) | Ready(holder) if holder in self._waiting:  # nobody waits for the restart of an idle model
+                _resolve(self._waiting[holder])
+            case Reject(holder, error) if holder in self._waiting:
+                future = self._waiting[holder]
+                if not future.done():  # copy a shared load error, so that each waiter gets its own traceback
+                    future.set_exception(ModelLoadFailed(error.name, error.why) if isinstance(error, ModelLoadFailed) else error)
+
+
+def _resolve(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 @dataclass(slots=True)

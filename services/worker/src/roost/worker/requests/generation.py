@@ -5,16 +5,16 @@ from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.conversations import describe
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES, MAX_WAITED_S, OVERDUE_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_worker_name
 from roost.cluster.prefix import NO_HASHES, PromptHashes, check_hashes
 from roost.cluster.replica import MAX_REPLICAS_PER_WORKER, Replica
-from roost.cluster.request import Tenant
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.flow.stream_events import FinishReason, Progress, ResumePolicy
-from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
+from roost.relay.routes import MAX_BODY_BYTES, HttpChunk, HttpRequest
 from roost.worker.core.outbox import MAX_DECISION_ID
 from roost.worker.engines.interface import Resume
 from roost.worker.engines.upstream.slots import RequestOrigin

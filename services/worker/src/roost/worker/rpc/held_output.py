@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from roost.cluster.errors import RoostError
 from roost.flow.stream_events import Progress, ResumePolicy
-from roost.relay.messages import HttpChunk
+from roost.relay.routes import HttpChunk
 from roost.worker.engines.interface import Exported
 from roost.worker.execution.runtime import Runtime
 from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest

@@ -26,8 +26,7 @@ from roost.worker.execution.runtime import Runtime
 from roost.worker.hosting.model_history import commanded_by
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.requests.generation import GenerationRequest
-from roost.worker.requests.tenancy import TenantResolver, scoped_caller
-from roost.worker.rpc.codec import forward_request_from_wire, generation_id_from_wire
+from roost.worker.rpc.codec import TenantResolver, forward_request_from_wire, generation_id_from_wire, scoped_caller
 from roost.worker.rpc.delivery import Deliveries, Write
 from roost.worker.rpc.spans import generation_spans
 

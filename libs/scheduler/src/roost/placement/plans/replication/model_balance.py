@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.placement.cost.memory import Victim
 from roost.placement.plans.plan import PlanContext, PlannedLoad
 from roost.placement.state.candidate import Candidate, load

@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import MAX_MODELS
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.placement.plans.plan import PlanContext
 from roost.placement.policies.policy import Choice, Deferral
 

@@ -10,8 +10,8 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.replica import Replica
-from roost.cluster.request import PlacementRequest
 from roost.placement.cost.contention import WORK_UTILIZATION, destroyed_s, load_of
 from roost.placement.cost.memory import Victim
 from roost.placement.cost.neighbours import requests_for, shares_cores

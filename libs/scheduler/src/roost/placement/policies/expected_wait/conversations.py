@@ -10,9 +10,9 @@ from itertools import islice
 from typing import Final
 
 from roost.cluster.conversations import MIN_PROMPT_BYTES, ConversationMatch, hash_tenant, is_next_turn, mark_of
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.prefix import MIN_SAVED_TOKENS, NO_TEXT, SAVED_FOR_S, PromptHashes, TextBytes, TokenSize
 from roost.cluster.replica import worker_of
-from roost.cluster.request import PlacementRequest
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel

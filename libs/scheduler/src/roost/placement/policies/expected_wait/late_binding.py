@@ -6,8 +6,7 @@ a costly model load.
 
 import math
 
-from roost.cluster.decision import Cost
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import Cost, PlacementRequest
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.turns import TURN_RULE

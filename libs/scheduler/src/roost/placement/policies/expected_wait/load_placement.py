@@ -7,8 +7,8 @@ A cluster of up to FULL_SCAN_WORKERS workers is scanned completely.
 
 import math
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.replica import worker_of
-from roost.cluster.request import PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from itertools import islice
 
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 

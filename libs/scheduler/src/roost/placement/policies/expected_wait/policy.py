@@ -12,8 +12,7 @@ eviction costs. Worker state older than a load time may list models that were al
 import math
 from typing import ClassVar
 
-from roost.cluster.decision import CachedPrompt, Cost
-from roost.cluster.request import PlacementRequest
+from roost.cluster.decision import CachedPrompt, Cost, PlacementRequest
 from roost.cluster.rng import Rng
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
@@ -22,8 +21,7 @@ from roost.placement.policies.expected_wait.conversations import Conversations
 from roost.placement.policies.expected_wait.late_binding import LateBinding
 from roost.placement.policies.expected_wait.load_placement import LoadPlacement
 from roost.placement.policies.expected_wait.pending_loads import PendingLoads
-from roost.placement.policies.expected_wait.ready_workers import replicas_by_wait
-from roost.placement.policies.expected_wait.replicas import ReadyReplicas
+from roost.placement.policies.expected_wait.replicas import ReadyReplicas, replicas_by_wait
 from roost.placement.policies.policy import Choice, Deferral, Policy, QueueState
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet

@@ -3,10 +3,10 @@
 from collections.abc import Callable
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.decision import NO_TENANT, Tenant
 from roost.cluster.errors import Preempted, RoostError, WorkerDraining
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
-from roost.cluster.request import NO_TENANT, Tenant
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.agent_tasks import TaskStep
 from roost.worker.core.cache.model_cache import Acquired

@@ -4,12 +4,12 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import Preempted
 from roost.cluster.memory.pools import Holding
 from roost.cluster.memory.victims import EvictionOrder
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.cluster.worker_state import AgentTasks
 from roost.placement.tuning.values import DEFAULT_TUNING
 from roost.worker.core.cache.ram_division import NOT_SHARED, RamShare

@@ -13,11 +13,11 @@ If workers share their machine's RAM, the head of the queue also waits in their 
 
 import math
 
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import ModelTooLarge, NoCapacity, Preempted, RoostError
 from roost.cluster.memory.pools import Holding
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.worker.core.cache.evictor import Evictor
 from roost.worker.core.cache.residency import CacheEffect, Cause, Residency, Stage, StartLoad
 from roost.worker.core.cache.shared_ram import SharedRam

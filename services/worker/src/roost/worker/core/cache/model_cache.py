@@ -20,11 +20,11 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import ModelInUse, NoCapacity, RoostError
 from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.budget import MemoryBudget, RemedyOf

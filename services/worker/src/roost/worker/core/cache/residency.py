@@ -5,11 +5,11 @@ import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import ModelOrReplica, Replica
-from roost.cluster.request import Tenant
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, RunOption
 
 

@@ -4,29 +4,63 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from types import MappingProxyType
+from typing import Final
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.models.replicas import merged
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.replica import Replica
-from roost.cluster.tracking.change_log import ChangeLog
-from roost.cluster.tracking.table_versions import edited
+from roost.cluster.tracking.table_versions import ChangeLog, edited
 from roost.cluster.work import ModelWork
 from roost.cluster.worker_state import MIN_READY_IN_S, AgentTasks, ModelPhase, ModelStatus
 from roost.placement.tuning.values import DEFAULT_TUNING
 from roost.worker.core.agent_tasks import TaskTracker
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency, Stage
-from roost.worker.core.reporting.overlap import Overlaps
 from roost.worker.core.slots import Slots
 from roost.worker.core.tiers import Tiers
 from roost.worker.core.time_estimates import TimeEstimates
 
+MIN_OVERLAP_S: Final = 0.02  # a caller can have its last token a moment before the worker has ended the request
 WorkOf = Callable[[Replica, float], tuple[ModelWork | None, float]]  # a model's work, and when time alone will have changed it
 
 RECHECK_S = 1.0
 # Cached because enum member lookup is slow and every report uses these.
 _READY, _LOADING_PHASE, _LOADING_STAGE, _ASLEEP = ModelPhase.READY, ModelPhase.LOADING, Stage.LOADING, Stage.ASLEEP
+
+
+class Overlaps:
+    """Remembers, for each model, when a request was last sent while another was still on this worker.
+
+    One caller gains nothing from a second replica, whatever the price predicts. A scheduler cannot see this: a caller's next request often
+    reaches it before the report that the last one has ended.
+    """
+
+    def __init__(self) -> None:
+        self._answered_at: dict[str, float] = {}
+        self._second_since: dict[str, float] = {}  # while the model has several requests
+        self._overlapped_at: dict[str, float] = {}
+
+    def arrived(self, model: str, others: int, sent_at: float, now: float) -> None:
+        """Record a request that finds `others` of its model here. It may have waited in a scheduler since `sent_at`."""
+        if others:
+            self._second_since.setdefault(model, sent_at)
+        if sent_at < self._answered_at.get(model, -math.inf) - MIN_OVERLAP_S:
+            self._overlapped_at[model] = now
+
+    def ended(self, model: str, others: int, now: float, *, is_ok: bool) -> None:
+        """Record the end of a request. A cancelled one shows nothing, since its caller has left at some earlier time."""
+        since = self._second_since.get(model, math.inf)
+        if others < 2 and since < math.inf:
+            del self._second_since[model]
+        if is_ok:
+            self._answered_at[model] = now
+            if others >= 2 or (others and since < now - MIN_OVERLAP_S):
+                self._overlapped_at[model] = now
+
+    def overlapped_at(self, model: str, requests: int, now: float) -> float:
+        """Return when a model that has this many requests now last had several, or minus infinity."""
+        return now if requests >= 2 else self._overlapped_at.get(model, -math.inf)
 
 
 class Statuses:

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.decision import Tenant
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Holding
 from roost.cluster.replica import Replica
-from roost.cluster.request import Tenant
 from roost.worker.core.cache.model_cache import Acquired, ModelCache
 from roost.worker.core.cache.residency import Residency, StopFetch
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order

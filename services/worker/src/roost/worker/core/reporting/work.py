@@ -9,7 +9,7 @@ A server prefills in order of arrival, and then decodes the request in a batch:
 - A prefill is timed by the server, or else by the TTFT of a request that waited for nothing.
 - Decode steps are timed only while the server is quiet, because a prefill delays them.
 - The rest of a TTFT is a wait inside the server, for a slot or for KV cache. It counts as work ahead of the next request.
-- Each predicted wait is checked against the observed one, because some servers run requests side by side (`waits.py`).
+- Each predicted wait is checked against the observed one, because some servers run requests side by side (`ServerWaits`).
 - A response that is not streamed shows no first token, so its prefill is taken to end as predicted.
 """
 
@@ -21,12 +21,10 @@ from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.cluster.replica import Replica
 from roost.cluster.work import MAX_COUNTED_REQUESTS, MAX_NUMBER, ModelWork, ServerSpeeds, TypicalRequest
 from roost.worker.core.jobs import Job
-from roost.worker.core.measurements import OUTLIER_RATIO
+from roost.worker.core.measurements import OUTLIER_RATIO, ExpectedPrompt, KnownPrompt, ServerWaits, TokenSizeMeter, counted, estimated
+from roost.worker.core.reporting.conversations import RestingConversations
 from roost.worker.core.reporting.hidden_cache import HiddenCache, TimedPrefill
-from roost.worker.core.reporting.prompt_sizes import ExpectedPrompt, KnownPrompt, TokenSizeMeter, counted, estimated
-from roost.worker.core.reporting.resting import RestingConversations
 from roost.worker.core.reporting.speeds import SpeedMeter
-from roost.worker.core.reporting.waits import ServerWaits
 from roost.worker.core.timings import MAX_TIMED_MODELS, UNMEASURED, MeasuredTimes
 
 MIN_TIMED_PROMPT_TOKENS: Final = MIN_SAVED_TOKENS  # below this, the TTFT is mostly fixed overhead

@@ -62,8 +62,7 @@ from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.connections import authorization, new_client
 from roost.worker.engines.upstream.pool import ConnectionPool
-from roost.worker.engines.upstream.server import ServerKind
-from roost.worker.engines.upstream.ttft_limit import TtftLimit
+from roost.worker.engines.upstream.server import ServerKind, TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
 from roost.worker.kvcache.layout import SlotLayout
 

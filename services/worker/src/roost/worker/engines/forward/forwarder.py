@@ -17,8 +17,25 @@ from roost.cluster.values import table
 from roost.flow.stream_events import FinishReason
 from roost.relay.deltas import JoinedResponse
 from roost.relay.json_fields import value_of
-from roost.relay.messages import MAX_RESPONSE_BYTES, PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, HttpRequest, header_of, in_chunks
-from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, DETOKENIZE, MESSAGES, TEXT_ROUTES, TOKENIZE, ModelIn, StreamFormat, Task
+from roost.relay.routes import (
+    APPLY_TEMPLATE,
+    CHAT,
+    COMPLETIONS,
+    DETOKENIZE,
+    MAX_RESPONSE_BYTES,
+    MESSAGES,
+    PRIVATE_RESPONSE_HEADERS,
+    TEXT_ROUTES,
+    TOKENIZE,
+    Headers,
+    HttpChunk,
+    HttpRequest,
+    ModelIn,
+    StreamFormat,
+    Task,
+    header_of,
+    in_chunks,
+)
 from roost.relay.splice import Diverged, HeldRerun
 from roost.relay.sse import split_events
 from roost.relay.stream_rules import server_continues
@@ -28,6 +45,8 @@ from roost.worker.engines.forward.llama_suffix import MARKS_QUERY, marks_among, 
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
 from roost.worker.engines.forward.schema_grammar import grammar_fields
 from roost.worker.engines.forward.server_quirks import (
+    MAX_REMEMBERED,
+    UsageTrial,
     counting_all_choices,
     hosted_tool_warnings,
     is_checked,
@@ -46,7 +65,6 @@ from roost.worker.engines.upstream.queries import query
 from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, prefill_s, prompt_reuse, prompt_token_s, token_count
-from roost.worker.engines.upstream.usage_trial import MAX_REMEMBERED, UsageTrial
 from roost.worker.engines.upstream.webp import may_need_png, png_fields
 
 _JSON: Final = (("content-type", "application/json; charset=utf-8"),)

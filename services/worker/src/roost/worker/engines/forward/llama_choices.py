@@ -14,8 +14,7 @@ from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
 from roost.relay.deltas import JoinedResponse
 from roost.relay.json_fields import join_object, raw, split_object, value_of
-from roost.relay.messages import MAX_RESPONSE_BYTES
-from roost.relay.routes import CHAT
+from roost.relay.routes import CHAT, MAX_RESPONSE_BYTES
 from roost.relay.sse import split_events
 from roost.worker.engines.forward.response_relay import ResponseRelay
 from roost.worker.engines.upstream.request_body import UpstreamBody

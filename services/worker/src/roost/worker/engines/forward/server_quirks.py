@@ -1,8 +1,9 @@
-"""Allow for the ways in which one kind of model server reads or answers a forwarded request differently from the others. No IO."""
+"""Allow for the ways in which a model server reads or answers a request differently: those known, and those that its errors show. No IO."""
 
 import hashlib
 import re
 import zlib
+from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
@@ -12,7 +13,6 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.hosted_tools import is_hosted_by_anthropic, is_hosted_by_openai, skipped_tools_warning
 from roost.relay.llama_fields import chat_fields, completion_fields
-from roost.relay.messages import WARNING_HEADER, Headers, lowest_first_fields
 from roost.relay.output_fields import FieldDialect, Given, engine_fields, needs_chat
 from roost.relay.routes import (
     APPLY_TEMPLATE,
@@ -24,9 +24,12 @@ from roost.relay.routes import (
     LLAMA_COMPLETION,
     MESSAGES,
     RESPONSES,
+    WARNING_HEADER,
+    Headers,
     ModelIn,
     Route,
     Task,
+    lowest_first_fields,
 )
 from roost.relay.stream_rules import RANDOM_SEEDS
 from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
@@ -50,6 +53,8 @@ SALT: Final = "cache_salt"
 _CLIENT_FIELDS: Final = (SALT, "extra_key")
 _ENGINES: Final = {ServerKind.LLAMA_CPP: FieldDialect.LLAMA_CPP, ServerKind.VLLM: FieldDialect.VLLM, ServerKind.SGLANG: FieldDialect.SGLANG}
 _SGLANG_SEEDS: Final = "--enable-deterministic-inference"
+MAX_REMEMBERED: Final = 64  # per route; the oldest is forgotten first
+MAX_VALUE_CHARACTERS: Final = 200
 
 
 def output_fields(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> Mapping[str, object]:
@@ -217,3 +222,29 @@ def check_seed(spec: ModelSpec, given: Given) -> None:
         return
     if given("seed") not in RANDOM_SEEDS and given("temperature") != 0:
         raise InvalidField("seed", f"is ignored by SGLang unless the args of {spec.name} have {_SGLANG_SEEDS}; add that, or leave it out")
+
+
+class UsageTrial:
+    """One request's attempts with and without the `fields` of `UpstreamBody.usage_fields`. `rejected` is shared by its route's requests.
+
+    One client's bad request must change nothing for the others. An error can quote any word that a client has sent, so a rejection is
+    remembered only if the retry succeeded. It then applies only to the value that was rejected.
+    """
+
+    def __init__(self, rejected: deque[str], fields: Mapping[str, object]) -> None:
+        self.fields = {} if rejected and repr(fields) in rejected else fields  # for the next attempt
+        self._rejected = rejected
+        self._suspect = ""
+
+    def should_retry(self, problem: str) -> bool:
+        """Take the message with which the server called the request invalid. Return whether `fields` has changed because of it."""
+        if not self.fields or not ("stream_options" in problem or "include_usage" in problem):
+            return False
+        self._suspect = repr(self.fields)
+        self.fields = {}
+        return True
+
+    def succeeded(self) -> None:
+        """Remember the rejection that the success confirms, so that later requests avoid it."""
+        if 0 < len(self._suspect) <= MAX_VALUE_CHARACTERS and self._suspect not in self._rejected:
+            self._rejected.append(self._suspect)

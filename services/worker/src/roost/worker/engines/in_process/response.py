@@ -11,8 +11,7 @@ from typing import Any, Final
 from roost.cluster.fingerprints import describe_mismatch
 from roost.relay.deltas import joined_message
 from roost.relay.logprobs import TokenLogprob, completion_logprobs
-from roost.relay.messages import HttpChunk, in_chunks
-from roost.relay.routes import CHAT
+from roost.relay.routes import CHAT, HttpChunk, in_chunks
 from roost.relay.sse import DONE
 from roost.worker.engines.in_process.request import read_call
 from roost.worker.engines.interface import Events, Finished, GeneratedToken, Generating, PrefillDone, Resume

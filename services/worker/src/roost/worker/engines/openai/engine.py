@@ -16,8 +16,7 @@ from roost.worker.engines.managed.managed_server import ManagedServers, endpoint
 from roost.worker.engines.openai.listing import listed_model
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.upstream.connections import open_client
-from roost.worker.engines.upstream.server import Server
-from roost.worker.engines.upstream.ttft_limit import TtftLimit
+from roost.worker.engines.upstream.server import Server, TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
 
 

@@ -14,15 +14,13 @@ from urllib.parse import quote, urlsplit
 
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
 from roost.cluster.model_spec import ModelSpec
-from roost.relay.messages import MAX_RESPONSE_BYTES, Headers, HttpRequest, header_of
-from roost.relay.routes import Route, StreamFormat, Task
+from roost.relay.routes import MAX_RESPONSE_BYTES, Headers, HttpRequest, Route, StreamFormat, Task, header_of
 from roost.service.http.client import ConnectFailed
 from roost.worker.engines.upstream.errors import is_html, status_in_event
 from roost.worker.engines.upstream.pool import LAST_BYTES_S, ConnectionPool, Exchange, ResponseFailed
 from roost.worker.engines.upstream.segments import SegmentedResponse
-from roost.worker.engines.upstream.server import Server, request_id_header
+from roost.worker.engines.upstream.server import STALL_BACKOFF, STALLED_TTFT_WEIGHT, Server, request_id_header
 from roost.worker.engines.upstream.sse import StreamParser
-from roost.worker.engines.upstream.ttft_limit import STALL_BACKOFF, STALLED_TTFT_WEIGHT
 from roost.worker.engines.upstream.watch import ServerWatch
 
 CHECK_S: Final = 0.25  # interval between timeout checks

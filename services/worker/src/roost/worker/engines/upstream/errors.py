@@ -11,7 +11,7 @@ from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity, RoostEr
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.overlong import SERVER_SAYS_TOO_LONG
 from roost.cluster.redaction import without_secrets
-from roost.relay.messages import Headers, header_of
+from roost.relay.routes import Headers, header_of
 
 RETRY_AFTER_S: Final = 1.0  # for a busy server that sends no Retry-After
 MIN_RETRY_AFTER_S: Final = 0.1  # an error with 0 would carry no RetryInfo, which means "do not retry"

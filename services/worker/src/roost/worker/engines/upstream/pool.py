@@ -14,7 +14,7 @@ from aiohttp.http import HttpProcessingError
 from yarl import URL
 
 from roost.cluster.errors import message_of
-from roost.relay.messages import Headers
+from roost.relay.routes import Headers
 from roost.service.http.client import ConnectFailed, HttpClient, parse_url
 
 MAX_BUFFERED_BYTES: Final = 256 * 1024  # of a response; beyond it and aiohttp's buffer, the server has to wait for the reader

@@ -5,8 +5,7 @@ from contextlib import suppress
 
 from roost.cluster.errors import InvalidField
 from roost.relay.json_fields import Fields, join_object, raw, split_object
-from roost.relay.messages import HttpRequest
-from roost.relay.routes import Route
+from roost.relay.routes import HttpRequest, Route
 from roost.worker.engines.upstream.client import UpstreamClient
 from roost.worker.engines.upstream.sse import StreamParser
 

@@ -16,9 +16,7 @@ from msgspec import Raw
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec, may_have_http_server
 from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, NO_SETTINGS, SAMPLING_FIELDS, RequestSettings
-from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of
-from roost.relay.media import with_short_media
-from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
+from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of, with_short_media
 from roost.relay.multipart import find_field
 from roost.relay.output_fields import standard_fields
 from roost.relay.routes import (
@@ -31,11 +29,15 @@ from roost.relay.routes import (
     INFILL,
     LLAMA_COMPLETION,
     MESSAGES,
+    PRIVATE_REQUEST_HEADERS,
     TOKENIZE,
     TRANSLATED_PATHS,
+    Headers,
+    HttpRequest,
     ModelIn,
     Route,
     Task,
+    header_of,
     route_for,
 )
 from roost.relay.stream_rules import RANDOM_SEEDS, continues_at_stop_strings, has_long_stop, prefers_rerun

@@ -18,9 +18,9 @@ import msgspec
 from roost.cluster.values import table
 from roost.cluster.worker_state import PromptCacheMiss
 from roost.relay.json_fields import Fields, raw
-from roost.relay.sent_log import SentLog
 from roost.relay.splice import ChoicesRerun, Diverged, EventsRerun, SentChoices, Splice
 from roost.relay.sse import split_events, write_event
+from roost.relay.stream_rules import SentLog
 from roost.worker.conversations.returns import ConversationUse
 from roost.worker.engines.seeds import token_seed
 from roost.worker.engines.upstream.continuation import continue_chat, continue_prompt

@@ -10,8 +10,7 @@ from typing import Final
 import aiohttp
 
 from roost.service.http.client import HttpClient
-from roost.worker.engines.upstream.server import Server
-from roost.worker.engines.upstream.ttft_limit import TtftLimit
+from roost.worker.engines.upstream.server import Server, TtftLimit
 from roost.worker.timeouts import scaled_timeout
 
 PROBES: Final = 2  # consecutive failed probes before the server is lost; a single one may be a brief pause

@@ -12,9 +12,8 @@ from urllib.parse import unquote
 import grpc
 from google.protobuf.message import DecodeError
 
-from roost.service.rpc.h2.headers import Header, metadata_from_wire
 from roost.service.rpc.h2.inbox import Inbox, StreamControl
-from roost.service.rpc.h2.messages import MessageReader, NotGrpc, TooLarge
+from roost.service.rpc.h2.messages import Header, MessageReader, NotGrpc, TooLarge, metadata_from_wire
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
 _CODES: Mapping[bytes, grpc.StatusCode] = {b"%d" % code.value[0]: code for code in grpc.StatusCode}

@@ -16,7 +16,7 @@ from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import CONNECT_TIMEOUT_S
 from roost.service.rpc.h2.client.call import NativeBidiStream, NativeResponseStream
 from roost.service.rpc.h2.client.connection import ClientConnection
-from roost.service.rpc.h2.headers import Metadata, metadata_to_wire
+from roost.service.rpc.h2.messages import Metadata, metadata_to_wire
 from roost.service.tls import TlsFiles, keep_last_good, read_validated
 
 _IDLE: Final = grpc.ChannelConnectivity.IDLE

@@ -18,9 +18,8 @@ from roost.service.auth.callers import certificate_names
 from roost.service.auth.revocations import PeerCertificate, RevokedCertificates, drop_when_revoked, peer_certificate
 from roost.service.rpc.channels import KEEPALIVE_TIMEOUT_S, MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
 from roost.service.rpc.h2.client.call import ClientCallTransport, NativeResponseStream
-from roost.service.rpc.h2.headers import Header
 from roost.service.rpc.h2.keepalive import Keepalive, limit_backoff
-from roost.service.rpc.h2.messages import ACCEPTED_ENCODINGS, framed
+from roost.service.rpc.h2.messages import ACCEPTED_ENCODINGS, Header, framed
 from roost.service.rpc.h2.windows import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, UNSENT_BYTES
 from roost.service.rpc.receive_limit import ReceiveLimiter
 

@@ -16,11 +16,20 @@ import grpc
 
 from roost.service.auth.guard import CredentialSource
 from roost.service.rpc.eager import resume_in_task
-from roost.service.rpc.h2.headers import Header, Metadata, metadata_from_wire, parse_timeout
 from roost.service.rpc.h2.inbox import Inbox, StreamControl
-from roost.service.rpc.h2.messages import ACCEPTED_ENCODINGS, CompressedMessage, MessageReader, NotGrpc, TooLarge, parse_single_message
-from roost.service.rpc.h2.server.methods import Method
-from roost.service.rpc.h2.server.requests import Requests
+from roost.service.rpc.h2.messages import (
+    ACCEPTED_ENCODINGS,
+    CompressedMessage,
+    Header,
+    MessageReader,
+    Metadata,
+    NotGrpc,
+    TooLarge,
+    metadata_from_wire,
+    parse_single_message,
+    parse_timeout,
+)
+from roost.service.rpc.h2.server.methods import Method, Requests
 from roost.service.rpc.h2.windows import UNSENT_BYTES
 from roost.service.rpc.interceptors import Context
 from roost.service.rpc.receive_limit import ReceiveLimiter

@@ -19,10 +19,17 @@ from ngh2 import DataReceived, RequestReceived, StreamClosed
 from roost.service.auth.callers import certificate_names
 from roost.service.auth.revocations import RevokedCertificates, drop_when_revoked
 from roost.service.rpc.channels import MAX_HEADERS_BYTES, SERVER_KEEPALIVE_TIMEOUT_S
-from roost.service.rpc.h2.batching import Batching
-from roost.service.rpc.h2.headers import OK_TRAILERS, RESPONSE_HEADERS, Header, Metadata, http_rejection, metadata_to_wire, status_to_wire
 from roost.service.rpc.h2.keepalive import Keepalive
-from roost.service.rpc.h2.messages import framed
+from roost.service.rpc.h2.messages import (
+    OK_TRAILERS,
+    RESPONSE_HEADERS,
+    Header,
+    Metadata,
+    framed,
+    http_rejection,
+    metadata_to_wire,
+    status_to_wire,
+)
 from roost.service.rpc.h2.server.call import NativeCall, ServerCallTransport
 from roost.service.rpc.h2.server.methods import Methods
 from roost.service.rpc.h2.windows import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES
@@ -50,6 +57,57 @@ _ignore_closed: Final = contextlib.suppress(ngh2.NGH2Error)  # the stream or con
 _UNKNOWN_METHOD: Final = (*RESPONSE_HEADERS, *status_to_wire(grpc.StatusCode.UNIMPLEMENTED.value[0], "Method not found!"))
 STOPPING: Final = "the server is stopping"
 _SHUTDOWN_PING: Final = b"lastcall"  # graceful shutdown ping: its ack proves that no new call is in transit
+
+
+class Batching:
+    """Buffers outgoing data and window updates for the HTTP/2 stream that was used last. Output for a closed stream is dropped.
+
+    One libnghttp2 call per message would add 5% to a scheduling call. Call `flush` before sending on the socket, ending a stream or reading
+    a stream's queued size.
+    """
+
+    def __init__(self, h2: ngh2.Connection) -> None:
+        self._h2 = h2
+        self._messages: list[bytes] = []
+        self._messages_stream_id = 0
+        self._window_bytes = 0
+        self._window_stream_id = 0
+
+    def send(self, stream_id: int, data: bytes) -> None:
+        """Append data to a stream's output."""
+        if stream_id != self._messages_stream_id:
+            self._flush_messages()
+            self._messages_stream_id = stream_id
+        self._messages.append(data)
+
+    def grant_window(self, stream_id: int, size: int) -> None:
+        """Let the peer send `size` more bytes on a stream."""
+        if stream_id != self._window_stream_id:
+            self._flush_window()
+            self._window_stream_id = stream_id
+        self._window_bytes += size
+
+    def flush(self) -> None:
+        """Pass all buffered data and window updates to libnghttp2."""
+        self._flush_messages()
+        self._flush_window()
+
+    def _flush_messages(self) -> None:
+        if self._messages:
+            data = b"".join(self._messages)
+            self._messages.clear()
+            try:
+                self._h2.send_data(self._messages_stream_id, data)
+            except ngh2.NGH2Error:
+                return
+
+    def _flush_window(self) -> None:
+        if self._window_bytes:
+            size, self._window_bytes = self._window_bytes, 0
+            try:
+                self._h2.acknowledge_received_data(size, self._window_stream_id)
+            except ngh2.NGH2Error:
+                return
 
 
 class ConnectionOwner(Protocol):
