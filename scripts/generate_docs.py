@@ -22,7 +22,7 @@ from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.settings import GatewaySettings
 from roost.gossip.metrics import GossipMetrics
 from roost.gossip.settings import GossipSettings
-from roost.placement.tuning.rules import RULES
+from roost.scheduler.tuning.rules import RULES
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.roles import roles_table
 from roost.service.errors import status_table

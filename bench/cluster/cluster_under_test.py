@@ -14,7 +14,7 @@ from roost.gateway.text_client import TextClient
 from roost.lab.chaos.cluster import HOST, ChaosSetup, prepare_cluster
 from roost.lab.chaos.core.scenario import ChaosScenario
 from roost.lab.chaos.faults import FaultTarget
-from roost.placement.registry import DEFAULT_POLICY
+from roost.scheduler.registry import DEFAULT_POLICY
 
 MODES: Final = ("central", "gossip", "hybrid")
 

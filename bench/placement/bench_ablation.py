@@ -20,8 +20,8 @@ from pathlib import Path
 from tournament.ablation import FLOOR_S, KINDS, AblationCase, AblationScore, random_cases, relative_change
 
 from roost.cluster.errors import InvalidField
-from roost.placement.tuning.rules import RULES
-from roost.placement.tuning.values import Tuning
+from roost.scheduler.tuning.rules import RULES
+from roost.scheduler.tuning.values import Tuning
 from roost.sim.traces import UnreadableTrace, read_trace
 
 DEFAULT, NOISE = "default", "noise"

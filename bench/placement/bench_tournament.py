@@ -47,7 +47,7 @@ from tournament.scoring import (
     tallied,
 )
 
-from roost.placement.registry import DEFAULT_POLICY
+from roost.scheduler.registry import DEFAULT_POLICY
 
 BASELINES = ("weighted-score", "affinity", "least-loaded", "power-of-two", "consistent-hash")
 Outcomes = dict[Regime, dict[str, PolicyScore]]

@@ -30,8 +30,8 @@ from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.placement.placer import Placer
-from roost.placement.registry import DEFAULT_POLICY, policy_names
+from roost.scheduler.placer import Placer
+from roost.scheduler.registry import DEFAULT_POLICY, policy_names
 
 SIZES = (10, 100, 1_000, 10_000)
 MODELS = 200

@@ -29,12 +29,12 @@ from rich.table import Table
 from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.explain.records import DecisionRecords
-from roost.placement.inputs import Reported
-from roost.scheduler.recorder import recording
-from roost.scheduler.shell import DeciderShell
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.explain.records import DecisionRecords
+from roost.scheduler.inputs import Reported
+from roost.scheduler_driver.recorder import recording
+from roost.scheduler_driver.shell import DeciderShell
 
 SIZES = (10, 1_000)
 POLICIES = ("weighted-score", "expected-wait")

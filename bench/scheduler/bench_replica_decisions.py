@@ -25,7 +25,7 @@ from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.cluster.view import ClusterView
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.placement.placer import Placer
+from roost.scheduler.placer import Placer
 
 GPUS: Final = 1_000
 PER_WORKER: Final = 8

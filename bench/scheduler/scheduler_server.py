@@ -42,15 +42,15 @@ from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.servicer import CoordinatorServicer
 from roost.coordinator.worker_events import WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.explain.records import DecisionRecords
-from roost.placement.placer import Placer
-from roost.scheduler.admin.operations import Operations
-from roost.scheduler.console_source import SchedulerConsoleSource
-from roost.scheduler.servicer import SchedulerApi, SchedulerServicer
-from roost.scheduler.shell import DeciderShell
-from roost.scheduler.sidecars import Sidecars
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.explain.records import DecisionRecords
+from roost.scheduler.placer import Placer
+from roost.scheduler_driver.admin.operations import Operations
+from roost.scheduler_driver.console_source import SchedulerConsoleSource
+from roost.scheduler_driver.servicer import SchedulerApi, SchedulerServicer
+from roost.scheduler_driver.shell import DeciderShell
+from roost.scheduler_driver.sidecars import Sidecars
 from roost.service.auth.guard import AccessConfig
 from roost.service.process.lifecycle import freeze_after_start, set_mmap_threshold
 from roost.service.rpc.eager import eager

@@ -45,7 +45,7 @@ import httpx
 import psutil
 
 from roost.cluster.models.builtin_models import builtin_catalogue
-from roost.placement.registry import DEFAULT_POLICY
+from roost.scheduler.registry import DEFAULT_POLICY
 from roost.v1 import worker_pb2
 from roost.worker.model_files.store.model_store import ModelStore
 

@@ -8,8 +8,8 @@ from recorded_events import BEGINNING, EVENTS
 
 from roost.cluster.decision import Action
 from roost.cluster.worker_state import CacheResult, GpuSource, Liveness, ModelPhase
-from roost.placement.recording.reader import RecordingReader
-from roost.placement.recording.writer import RecordingWriter
+from roost.scheduler.recording.reader import RecordingReader
+from roost.scheduler.recording.writer import RecordingWriter
 
 LINES = (Path(__file__).parent / "fixtures/b618f2f7/every-key.jsonl").read_text().splitlines(keepends=True)
 

@@ -26,7 +26,7 @@ from roost.client import RoostClient
 from roost.cluster.models.toml_entries import read_model
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.models.saved_routes import SavedRoutes
-from roost.placement.recording.reader import RecordingReader
+from roost.scheduler.recording.reader import RecordingReader
 from roost.service.catalogue_file import read_catalogue
 from roost.v1 import records_pb2
 from roost.worker.conversations.archive import ConversationArchive

@@ -12,7 +12,7 @@ from local_cluster import clean_environment
 
 from roost.cli.recordings import replay_file
 from roost.gossip.keys import read_key_file
-from roost.placement.recording.reader import RecordingReader
+from roost.scheduler.recording.reader import RecordingReader
 from roost.service.auth.callers import caller_from_certificate, certificate_names
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import KnownTokens

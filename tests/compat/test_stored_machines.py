@@ -25,7 +25,7 @@ from unique_ports import free_gateway_port, free_port
 from roost.cli.enrolment.state import FirstMachineConfig, JoinedMachineConfig, StateFolder
 from roost.client import RoostClient
 from roost.cluster.errors import RoostError
-from roost.placement.recording.reader import RecordingReader
+from roost.scheduler.recording.reader import RecordingReader
 from roost.service.auth.tokens import KnownTokens
 from roost.service.tls import TlsFiles, read_validated
 from roost.sim.traces import read_prefix_trace

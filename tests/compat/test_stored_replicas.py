@@ -21,7 +21,7 @@ from stub_hub import stub_hub
 from unique_ports import free_port
 
 from roost.cli.enrolment.state import FirstMachineConfig, JoinedMachineConfig, StateFolder
-from roost.placement.recording.reader import RecordingReader
+from roost.scheduler.recording.reader import RecordingReader
 from roost.v1 import records_pb2
 from roost.v1.messages_pb2 import MODEL_PHASE_READY
 from roost.worker.hosting.ram_ledger import RamLedger

@@ -20,7 +20,7 @@ from roost.cli.local.state_database import remembered_database
 from roost.cluster.lineage import Lineage
 from roost.cluster.models.toml_entries import read_model
 from roost.coordinator.admin.last_database import read_last
-from roost.placement.recording.reader import RecordingReader
+from roost.scheduler.recording.reader import RecordingReader
 from roost.service.auth.tenants import read_tenants
 from roost.service.catalogue_file import read_catalogue
 from roost.v1 import admin_pb2, admin_pb2_grpc, records_pb2, scheduler_pb2, scheduler_pb2_grpc

@@ -32,7 +32,7 @@ def pure_packages() -> Iterator[str]:
 
 
 def test_the_known_pure_packages_are_found() -> None:
-    assert {"roost.cluster", "roost.placement", "roost.flow", "roost.gossip.core", "roost.gossip.protocol", "roost.worker.core"} <= set(
+    assert {"roost.cluster", "roost.scheduler", "roost.flow", "roost.gossip.core", "roost.gossip.protocol", "roost.worker.core"} <= set(
         pure_packages()
     )
 

@@ -10,9 +10,9 @@ from roost.cluster.decision import PlacementRequest
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.view import ClusterView
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.inputs import Reported
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.inputs import Reported
 from roost.service.codec.workers import state_from_wire, state_to_wire
 from roost.worker.core.cache.residency import Close, StartLoad
 from roost.worker.core.reporting.reports import ReportBuilder

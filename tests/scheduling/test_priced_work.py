@@ -6,8 +6,8 @@ import pytest
 
 from roost.cluster.errors import DeadlineImpossible, NoWorkers
 from roost.cluster.prefix import TOKEN_BYTES
-from roost.placement.autoscaling import WorkersWanted
-from roost.placement.cost.contention import destroyed_s
+from roost.scheduler.autoscaling import WorkersWanted
+from roost.scheduler.cost.contention import destroyed_s
 from roost.worker.core.reporting.work import IDLE_HALF_LIFE_S
 from tests.scheduling.working_cluster import GPU, ON_GPU, TOKEN_S, Cluster, Worker, text
 

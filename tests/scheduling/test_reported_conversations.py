@@ -12,11 +12,11 @@ from roost.cluster.prefix import hash_prompt
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import Liveness
 from roost.flow.known_workers import LastWorkers
-from roost.placement.inputs import Forgotten, LivenessUpdate
-from roost.placement.recording.events import RecordingHeader
-from roost.placement.recording.reader import RecordingReader
-from roost.placement.recording.replay import verify
-from roost.placement.recording.writer import RecordingWriter
+from roost.scheduler.inputs import Forgotten, LivenessUpdate
+from roost.scheduler.recording.events import RecordingHeader
+from roost.scheduler.recording.reader import RecordingReader
+from roost.scheduler.recording.replay import verify
+from roost.scheduler.recording.writer import RecordingWriter
 from tests.scheduling.reporting_cluster import Cluster, Worker, text
 
 
@@ -68,7 +68,7 @@ def test_a_prompt_that_was_rewound_by_three_quarters_is_still_found(tokens):
 
 
 def test_a_large_cluster_indexes_each_workers_longest_conversations(monkeypatch):
-    monkeypatch.setattr("roost.placement.state.reported_conversations.MAX_INDEXED", 8)
+    monkeypatch.setattr("roost.scheduler.state.reported_conversations.MAX_INDEXED", 8)
     cluster, chats = Cluster(), [text(number, 1000 + 500 * number) for number in range(16)]
     for number, chat in enumerate(chats):
         cluster.place(f"w{number % 4}", chat)
@@ -80,7 +80,7 @@ def test_a_large_cluster_indexes_each_workers_longest_conversations(monkeypatch)
 
 
 def test_an_older_clients_conversations_keep_their_workers_beside_reported_ones(monkeypatch):
-    monkeypatch.setattr("roost.placement.state.prefixes.BLOCKS_PER_WORKER", 100)
+    monkeypatch.setattr("roost.scheduler.state.prefixes.BLOCKS_PER_WORKER", 100)
     cluster = Cluster()
     for name in cluster.workers:
         cluster.place(name, text(name, 1000))

@@ -13,10 +13,10 @@ from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.prefix import TOKEN_BYTES, hash_prompt
 from roost.cluster.replica import Replica
 from roost.cluster.view import ClusterView
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.effects import LoadEffect
-from roost.placement.inputs import Reported
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.effects import LoadEffect
+from roost.scheduler.inputs import Reported
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore
 

@@ -12,7 +12,7 @@ from tiny_adapters import write_adapters
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
-from roost.placement.registry import DEFAULT_POLICY
+from roost.scheduler.registry import DEFAULT_POLICY
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
 ROUTES = {"/v1/chat/completions": ("choices", 0, "message", "content"), "/v1/messages": ("content", 0, "text")}

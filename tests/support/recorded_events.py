@@ -20,17 +20,17 @@ from roost.cluster.worker_state import (
     ModelTiming,
     WorkerState,
 )
-from roost.placement import inputs
-from roost.placement.config import SchedulerConfig
-from roost.placement.cost.demand import DemandSnapshot
-from roost.placement.cost.estimates import LearnedSnapshot
-from roost.placement.decider import DeciderSnapshot
-from roost.placement.placer import PlacerSnapshot
-from roost.placement.queueing.fairness import SharesSnapshot
-from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
-from roost.placement.recording import events
-from roost.placement.state.failures import ModelBackoff
-from roost.placement.state.reservations import Reservation
+from roost.scheduler import inputs
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.cost.demand import DemandSnapshot
+from roost.scheduler.cost.estimates import LearnedSnapshot
+from roost.scheduler.decider import DeciderSnapshot
+from roost.scheduler.placer import PlacerSnapshot
+from roost.scheduler.queueing.fairness import SharesSnapshot
+from roost.scheduler.queueing.model_queue import ModelQueueSnapshot, Ticket
+from roost.scheduler.recording import events
+from roost.scheduler.state.failures import ModelBackoff
+from roost.scheduler.state.reservations import Reservation
 
 CATALOGUE = (CatalogueModel("a", "simulated", 100, True, 2048, 1.5, ("alias",), 1, 2, 3.5), CatalogueModel("b", "openai", 0))
 FAILING = ModelFailure(1, 2, "out of memory", True)

@@ -22,8 +22,8 @@ from statistics import fmean, stdev
 from typing import NamedTuple
 
 from roost.cluster.decision import Tenant
-from roost.placement.registry import DEFAULT_POLICY
-from roost.placement.tuning.values import Tuning
+from roost.scheduler.registry import DEFAULT_POLICY
+from roost.scheduler.tuning.values import Tuning
 from roost.sim.seeds import rng_for
 from roost.sim.summary import quantile
 from roost.sim.traces import TraceRow, models_of

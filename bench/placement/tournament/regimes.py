@@ -11,7 +11,7 @@ from random import Random
 from statistics import fmean
 
 from roost.cluster.catalogue import ModelSpec
-from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
+from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim.batching.server import BatchingServer
 from roost.sim.load.agents import PAUSES, TASK_STEPS, AgentLoop, agent_loop
 from roost.sim.load.arrivals import ClosedLoop, closed_loop

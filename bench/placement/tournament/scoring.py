@@ -5,8 +5,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from statistics import fmean, geometric_mean
 
-from roost.placement.registry import DEFAULT_POLICY
-from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
+from roost.scheduler.registry import DEFAULT_POLICY
+from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim.run import Run
 from roost.sim.summary import jains_index, quantile
 from tournament.regimes import Regime

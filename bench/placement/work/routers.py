@@ -17,7 +17,7 @@ from local_cluster import LocalCluster
 from prometheus_client.parser import text_string_to_metric_families
 from unique_ports import free_port
 
-from roost.placement.registry import DEFAULT_POLICY
+from roost.scheduler.registry import DEFAULT_POLICY
 from roost.sim import BatchingServer
 
 MODEL: Final = "m"

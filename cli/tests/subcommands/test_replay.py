@@ -14,12 +14,12 @@ from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import InvalidField
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.inputs import Reported
-from roost.placement.recording.events import Event, RecordingHeader
-from roost.placement.recording.journal import Journal
-from roost.placement.recording.writer import RecordingWriter
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.inputs import Reported
+from roost.scheduler.recording.events import Event, RecordingHeader
+from roost.scheduler.recording.journal import Journal
+from roost.scheduler.recording.writer import RecordingWriter
 
 CATALOGUE = (CatalogueModel("llama-7b", "simulated", 13), CatalogueModel("phi-2", "simulated", 5))
 

@@ -22,11 +22,11 @@ from roost.cluster.memory.pools import Footprint
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.console.pages import console
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.inputs import Reported, StreamLost
-from roost.scheduler.console_source import SchedulerConsoleSource
-from roost.scheduler.shell import DeciderShell
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.inputs import Reported, StreamLost
+from roost.scheduler_driver.console_source import SchedulerConsoleSource
+from roost.scheduler_driver.shell import DeciderShell
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token

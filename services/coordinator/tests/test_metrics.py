@@ -11,11 +11,11 @@ from roost.cluster.errors import UnknownModel, WorkerSuperseded, WorkerUnreachab
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.effects import ResultEffect
-from roost.placement.inputs import Reported, StreamLost, TimePassed
-from roost.placement.queueing.model_queue import Ticket
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.effects import ResultEffect
+from roost.scheduler.inputs import Reported, StreamLost, TimePassed
+from roost.scheduler.queueing.model_queue import Ticket
 
 GOLDEN = """\
 # TYPE roost_decisions_total counter

@@ -14,9 +14,9 @@ from coordinator_peers import Cluster, refusal, running_cluster
 from grpc import aio
 from hang_timeout import HANG_TIMEOUT_S
 
-from roost.placement.explain.records import RECENT_COUNT
-from roost.placement.recording.reader import RecordingReader
-from roost.placement.recording.replay import verify
+from roost.scheduler.explain.records import RECENT_COUNT
+from roost.scheduler.recording.reader import RecordingReader
+from roost.scheduler.recording.replay import verify
 from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2
 
 StreamCall = aio.StreamStreamCall[scheduler_pb2.ScheduleStreamRequest, scheduler_pb2.ScheduleStreamResponse]

@@ -6,8 +6,8 @@ import pytest
 
 from roost.cluster.errors import NoCapacity, ServerStopping, WorkerSuperseded, WorkerUnreachable
 from roost.coordinator.worker_streams import WorkerStreams
-from roost.scheduler.admin.commands import CommandResult, Drain, LoadModel
-from roost.scheduler.admin.streams import MAX_COMMANDS, WorkerStream
+from roost.scheduler_driver.admin.commands import CommandResult, Drain, LoadModel
+from roost.scheduler_driver.admin.streams import MAX_COMMANDS, WorkerStream
 
 LONG_S = 5.0
 

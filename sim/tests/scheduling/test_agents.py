@@ -4,7 +4,7 @@ from statistics import fmean
 
 import pytest
 
-from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
+from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim import Delays, Reports, Simulation, agent_loop, lognormal
 
 LOAD_S, STEP_S, SLACK_S = 4.0, 1.0, 0.5

@@ -6,7 +6,7 @@ from statistics import fmean
 
 import pytest
 
-from roost.placement.tuning.values import DEFAULT_TUNING
+from roost.scheduler.tuning.values import DEFAULT_TUNING
 from roost.sim import Ask, Reports, Simulation
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from roost.cluster.catalogue import ModelSpec
-from roost.placement.plans.registry import DEFAULT_PLANS
+from roost.scheduler.plans.registry import DEFAULT_PLANS
 from roost.sim import Ask, Delays, Reports, Simulation
 from roost.sim.records import RequestRecord
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from roost.placement.registry import policy_names
-from roost.placement.state.failures import LONGEST_BACKOFF_S, backoff_s
+from roost.scheduler.registry import policy_names
+from roost.scheduler.state.failures import LONGEST_BACKOFF_S, backoff_s
 from roost.sim import Ask, Delays, FailingLoads, Reports, Run, Simulation
 
 MODELS = 12

@@ -2,7 +2,7 @@
 
 import pytest
 
-from roost.placement.plans.registry import DEFAULT_PLANS
+from roost.scheduler.plans.registry import DEFAULT_PLANS
 from roost.sim import Simulation, named_models
 from roost.sim.planes.report_links import Reports
 from roost.sim.run import Run

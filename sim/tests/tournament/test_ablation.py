@@ -5,7 +5,7 @@ import math
 import pytest
 from tournament.ablation import KINDS, NOISY, QUIET, TENANTS, TRACES, random_cases, relative_change
 
-from roost.placement.tuning.rules import RULES
+from roost.scheduler.tuning.rules import RULES
 from roost.sim.traces import TraceRow
 
 TRACE = [TraceRow(arrival_s=number**1.5, model="", prompt_tokens=10, output_tokens=1 + number % 7) for number in range(400)]

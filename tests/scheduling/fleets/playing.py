@@ -8,7 +8,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField, ModelInUse
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.cluster.model_spec import ReplicaBounds
-from roost.placement.inputs import CatalogueChanged
+from roost.scheduler.inputs import CatalogueChanged
 from roost.sim.batching.server import BatchingServer
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.clients import ClientConfig, Clients, Delays

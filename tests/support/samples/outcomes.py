@@ -6,9 +6,9 @@ import random
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
-from roost.placement.placer import Placer
-from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
-from roost.placement.state.fleet import Fleet
+from roost.scheduler.placer import Placer
+from roost.scheduler.policies.policy import Choice, Policy, QueueState, unpriced_choice
+from roost.scheduler.state.fleet import Fleet
 from roost.sim import Reports, Simulation, exponential, poisson, zipf
 
 

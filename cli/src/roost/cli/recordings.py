@@ -9,15 +9,15 @@ from typing import Final
 
 from roost.client.errors import NotRecorded
 from roost.client.explain import ExplainedDecision, explained_from_wire
-from roost.placement.config import SchedulerConfig
-from roost.placement.explain.records import DecisionRecords, SingleRequestRecords
-from roost.placement.recording import format1
-from roost.placement.recording.compare import ResultPair, compare
-from roost.placement.recording.events import Event, Origin, RecordingHeader
-from roost.placement.recording.reader import BadRecording, RecordingReader
-from roost.placement.recording.replay import Verified, verify
-from roost.placement.registry import policy_factory
-from roost.scheduler.state_codec import record_to_wire
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.explain.records import DecisionRecords, SingleRequestRecords
+from roost.scheduler.recording import format1
+from roost.scheduler.recording.compare import ResultPair, compare
+from roost.scheduler.recording.events import Event, Origin, RecordingHeader
+from roost.scheduler.recording.reader import BadRecording, RecordingReader
+from roost.scheduler.recording.replay import Verified, verify
+from roost.scheduler.registry import policy_factory
+from roost.scheduler_driver.state_codec import record_to_wire
 from roost.v1 import scheduler_pb2
 
 MAX_EXPLAINED: Final = 1_000  # decisions kept per request ID; the latest win

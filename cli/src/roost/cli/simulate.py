@@ -18,7 +18,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MAX_GPUS, Holding
 from roost.cluster.names import printable
-from roost.placement.registry import DEFAULT_POLICY, policy_names
+from roost.scheduler.registry import DEFAULT_POLICY, policy_names
 from roost.sim.batching.server import BATCHING_SLOTS, BatchingServer
 from roost.sim.checks import PLANES
 from roost.sim.faults import Fault, kill_coordinator, kill_worker, restart_coordinator, restart_worker

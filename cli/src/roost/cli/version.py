@@ -8,7 +8,7 @@ lazy from importlib.metadata import version  # slow fallback for a package insta
 
 def version_line() -> str:
     """Return the installed version, and whether the core modules are compiled (`make compiled`)."""
-    core = find_spec("roost.placement.placer")
+    core = find_spec("roost.scheduler.placer")
     is_compiled = core is not None and core.origin is not None and not core.origin.endswith(".py")
     return f"roost {_version()}{' with compiled cores' if is_compiled else ''}"
 

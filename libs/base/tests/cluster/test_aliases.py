@@ -12,12 +12,12 @@ from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.known_models import KnownModels
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.effects import ResultEffect
-from roost.placement.inputs import Reported
-from roost.placement.queueing.model_queue import Ticket
-from roost.placement.recording.catalogue_json import catalogue_from_json, catalogue_to_json
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.effects import ResultEffect
+from roost.scheduler.inputs import Reported
+from roost.scheduler.queueing.model_queue import Ticket
+from roost.scheduler.recording.catalogue_json import catalogue_from_json, catalogue_to_json
 
 ENTRY = 'source = "path:x.gguf"\n'
 LLAMA = CatalogueModel("llama-3.1-8b", "llama-server", 5, aliases=("llama3", "chat"))

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from roost.placement.inputs import CatalogueChanged
-from roost.scheduler.catalogue import SchedulerCatalogue
+from roost.scheduler.inputs import CatalogueChanged
+from roost.scheduler_driver.catalogue import SchedulerCatalogue
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES, CatalogueChanges, CatalogueFile, read_catalogue, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger

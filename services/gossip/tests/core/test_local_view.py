@@ -18,9 +18,9 @@ from roost.gossip.protocol.events import ColdChanged, HotChanged, MemberChanged,
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
-from roost.placement.decider import Decider
-from roost.placement.effects import ResultEffect
-from roost.placement.queueing.model_queue import Ticket
+from roost.scheduler.decider import Decider
+from roost.scheduler.effects import ResultEffect
+from roost.scheduler.queueing.model_queue import Ticket
 
 
 @dataclass

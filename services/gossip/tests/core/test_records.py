@@ -28,7 +28,7 @@ from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.state.cold_state import MAX_COLD_VALUE_BYTES, ColdState, StateTooLarge
 from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
-from roost.placement.cost.demand import Demand
+from roost.scheduler.cost.demand import Demand
 
 names = st.text(st.characters(categories=["L", "N"]), min_size=1, max_size=20)
 seconds = st.floats(0, 1e4)

@@ -16,8 +16,8 @@ from roost.cluster.errors import RoostError, UnknownRequest, WorkerUnreachable
 from roost.gossip import remote_outcomes
 from roost.gossip.command_routing import OtherSidecars, SidecarCommandRouter
 from roost.gossip.wire.record_format import sidecar_of
-from roost.scheduler.admin.commands import Drain
-from roost.scheduler.admin.streams import CommandIds
+from roost.scheduler_driver.admin.commands import Drain
+from roost.scheduler_driver.admin.streams import CommandIds
 from roost.service.errors import from_rpc_error
 from roost.service.process.startup import CannotStart
 from roost.service.tls import TlsFiles

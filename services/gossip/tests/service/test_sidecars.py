@@ -13,8 +13,8 @@ from unique_ports import free_port
 
 from roost.gossip.app import sidecar
 from roost.gossip.settings import GossipSettings
-from roost.placement.recording.reader import RecordingReader
-from roost.placement.recording.replay import verify
+from roost.scheduler.recording.reader import RecordingReader
+from roost.scheduler.recording.replay import verify
 from roost.service.process.startup import PortTaken
 from roost.v1 import gossip_pb2, messages_pb2, scheduler_pb2
 

@@ -11,9 +11,9 @@ from roost.cluster.errors import HandedOver
 from roost.cluster.limits import REROUTE_ATTEMPTS
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
-from roost.scheduler.admin.codec import command_to_wire
-from roost.scheduler.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
-from roost.scheduler.admin.streams import MAX_COMMANDS
+from roost.scheduler_driver.admin.codec import command_to_wire
+from roost.scheduler_driver.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
+from roost.scheduler_driver.admin.streams import MAX_COMMANDS
 from roost.v1 import coordinator_pb2
 from roost.worker.control.schedulers.commands import CommandHandler
 

@@ -10,8 +10,8 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.memory.victims import Victims
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.replica import Replica, victims_from_wire
-from roost.scheduler.admin.codec import command_to_wire
-from roost.scheduler.admin.commands import Command, LoadModel
+from roost.scheduler_driver.admin.codec import command_to_wire
+from roost.scheduler_driver.admin.commands import Command, LoadModel
 from roost.worker.control.schedulers.commands import CommandHandler
 
 

@@ -10,8 +10,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from steered_engine import SteeredEngine
 from worker_world import serving, settings_for
 
-from roost.scheduler.admin.codec import command_to_wire
-from roost.scheduler.admin.commands import Action, Command, LoadModel, UnloadModel, UnpinModel
+from roost.scheduler_driver.admin.codec import command_to_wire
+from roost.scheduler_driver.admin.commands import Action, Command, LoadModel, UnloadModel, UnpinModel
 from roost.worker.app import RunningWorker
 from roost.worker.control.restarts import pins
 from roost.worker.control.schedulers.commands import CommandHandler

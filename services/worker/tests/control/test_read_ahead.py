@@ -9,8 +9,8 @@ from collections import Counter
 import pytest
 from server_worker import complete, eventually, ready, stand_in, worker_with
 
-from roost.scheduler.admin.codec import command_to_wire
-from roost.scheduler.admin.commands import Command, ReadModelAhead
+from roost.scheduler_driver.admin.codec import command_to_wire
+from roost.scheduler_driver.admin.commands import Command, ReadModelAhead
 from roost.worker.control import assembly
 from roost.worker.control.resources import read_ahead
 from roost.worker.control.resources.read_ahead import read_files

@@ -11,7 +11,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.worker_state import ModelFailure
-from roost.placement.state.failures import FIRST_BACKOFF_S, JITTER
+from roost.scheduler.state.failures import FIRST_BACKOFF_S, JITTER
 from roost.worker.execution.preparation import FAILURE_TTL_S, PreflightChecks
 
 SPEC = ModelSpec("a", "simulated", "published", 1)

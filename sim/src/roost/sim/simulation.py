@@ -9,9 +9,9 @@ from typing import Literal
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.models.groups import ModelGroup
-from roost.placement.plans.registry import DEFAULT_PLANS
-from roost.placement.registry import DEFAULT_POLICY
-from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
+from roost.scheduler.plans.registry import DEFAULT_PLANS
+from roost.scheduler.registry import DEFAULT_POLICY
+from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim.batching.prefills import prefill_totals
 from roost.sim.batching.server import BATCHING_SLOTS, BatchingServer, Servers
 from roost.sim.checks import as_duration, check, check_arrivals, check_prefix_trace, check_storage, checked_servers, checked_trace

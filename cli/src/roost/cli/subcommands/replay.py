@@ -14,10 +14,10 @@ from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.recordings import ComparedFile, ReplayedFile, compare_file, read_config, recording_files, replay_file
 from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.cluster.decision import Decision
-from roost.placement.recording.compare import Compared, PolicySummary, by_model, summary
-from roost.placement.recording.events import Answer
-from roost.placement.recording.replay import Difference, Verified
-from roost.placement.registry import policy_names
+from roost.scheduler.recording.compare import Compared, PolicySummary, by_model, summary
+from roost.scheduler.recording.events import Answer
+from roost.scheduler.recording.replay import Difference, Verified
+from roost.scheduler.registry import policy_names
 
 MODELS_SHOWN = 20  # table rows; --json lists all models
 OPEN_LOOP_NOTE = (

@@ -9,8 +9,8 @@ import pytest
 
 from roost.cluster.decision import PlacementRequest, Tenant
 from roost.cluster.errors import NotAllowed, TenantLimit
-from roost.placement.queueing.fairness import Shares
-from roost.placement.queueing.model_queue import ModelQueue, Ticket
+from roost.scheduler.queueing.fairness import Shares
+from roost.scheduler.queueing.model_queue import ModelQueue, Ticket
 from roost.service.auth.callers import Caller, caller
 from roost.service.auth.roles import Role
 from roost.service.auth.tenants import TenantLimits, Tenants

@@ -27,8 +27,8 @@ from roost.cluster.worker_state import (
     ModelTiming,
     WorkerState,
 )
-from roost.placement.placer import Placer
-from roost.scheduler.state_codec import SchedulerState, cluster_state_to_wire
+from roost.scheduler.placer import Placer
+from roost.scheduler_driver.state_codec import SchedulerState, cluster_state_to_wire
 from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
 from roost.service.codec.decisions import ACTION_OF, decision_to_wire, request_from_wire, request_to_wire
 from roost.service.codec.workers import state_from_wire, state_to_wire

@@ -1,1 +1,1 @@
-"""The `roost.v1.Scheduler` service, shared by the coordinator and the gossip sidecar."""
+"""The scheduling logic, free of IO, that picks a worker for each request. Coordinator and sidecars share it. Start with `decider.py`."""

@@ -33,22 +33,22 @@ from roost.coordinator.servicer import CoordinatorServicer
 from roost.coordinator.settings import CoordinatorSettings
 from roost.coordinator.worker_events import NAME, LivenessObserver, WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.effects import CommandEffect
-from roost.placement.explain.records import DecisionRecords
-from roost.placement.inputs import CatalogueChanged
-from roost.placement.plans.registry import parse_plans
-from roost.scheduler.admin.dispatch import CommandDispatcher
-from roost.scheduler.admin.operations import Operations
-from roost.scheduler.catalogue import SchedulerCatalogue
-from roost.scheduler.console_source import SchedulerConsoleSource
-from roost.scheduler.gateway_hub import GatewayHub
-from roost.scheduler.observers import Observer
-from roost.scheduler.recorder import StartJournal, recording
-from roost.scheduler.servicer import SchedulerApi, SchedulerServicer
-from roost.scheduler.shell import DeciderShell
-from roost.scheduler.sidecars import Sidecars
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.effects import CommandEffect
+from roost.scheduler.explain.records import DecisionRecords
+from roost.scheduler.inputs import CatalogueChanged
+from roost.scheduler.plans.registry import parse_plans
+from roost.scheduler_driver.admin.dispatch import CommandDispatcher
+from roost.scheduler_driver.admin.operations import Operations
+from roost.scheduler_driver.catalogue import SchedulerCatalogue
+from roost.scheduler_driver.console_source import SchedulerConsoleSource
+from roost.scheduler_driver.gateway_hub import GatewayHub
+from roost.scheduler_driver.observers import Observer
+from roost.scheduler_driver.recorder import StartJournal, recording
+from roost.scheduler_driver.servicer import SchedulerApi, SchedulerServicer
+from roost.scheduler_driver.shell import DeciderShell
+from roost.scheduler_driver.sidecars import Sidecars
 from roost.service.auth.callers import is_local_peer
 from roost.service.auth.revocations import revoked_by
 from roost.service.auth.tenants import Tenants

@@ -12,8 +12,8 @@ from typing import Final
 from roost.cluster.worker_state import WorkerState
 from roost.coordinator.worker_events import WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
-from roost.scheduler.admin.commands import Command
-from roost.scheduler.admin.streams import WorkerMessage, first_report, serve_stream
+from roost.scheduler_driver.admin.commands import Command
+from roost.scheduler_driver.admin.streams import WorkerMessage, first_report, serve_stream
 from roost.service.auth.revocations import CHECK_S, RevokedCertificates
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write

@@ -7,10 +7,10 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from roost.cluster.errors import WorkerSuperseded
 from roost.cluster.worker_state import Liveness
-from roost.placement.autoscaling import WorkersWanted
-from roost.placement.decider import Decider
-from roost.scheduler.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
-from roost.scheduler.problem_metrics import ProblemMetrics
+from roost.scheduler.autoscaling import WorkersWanted
+from roost.scheduler.decider import Decider
+from roost.scheduler_driver.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
+from roost.scheduler_driver.problem_metrics import ProblemMetrics
 from roost.service.telemetry.collectors import SnapshotGauge
 
 

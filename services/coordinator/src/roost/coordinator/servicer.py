@@ -11,11 +11,11 @@ from roost.coordinator.connections import Connections, MessageToWorker, Welcome
 from roost.coordinator.dial_requests import DialRequests, WorkerReach
 from roost.coordinator.reachability import Reachability
 from roost.coordinator.worker_events import WorkerEvents
-from roost.scheduler.admin.codec import command_to_wire, result_from_wire
-from roost.scheduler.admin.operations import Operations
-from roost.scheduler.admin.servicer import AdminServicer, DialOutContext
-from roost.scheduler.admin.streams import WorkerMessage
-from roost.scheduler.sidecars import Sidecars
+from roost.scheduler_driver.admin.codec import command_to_wire, result_from_wire
+from roost.scheduler_driver.admin.operations import Operations
+from roost.scheduler_driver.admin.servicer import AdminServicer, DialOutContext
+from roost.scheduler_driver.admin.streams import WorkerMessage
+from roost.scheduler_driver.sidecars import Sidecars
 from roost.service.auth.callers import check_worker_identity
 from roost.service.codec.addresses import check_address
 from roost.service.codec.report_deltas import ReportReader

@@ -10,7 +10,7 @@ from pydantic_settings import SettingsConfigDict
 
 from roost.cluster.errors import InvalidField
 from roost.coordinator.lease.election import KEY
-from roost.scheduler.settings import SchedulerSettings
+from roost.scheduler_driver.settings import SchedulerSettings
 from roost.service.codec.addresses import check_address
 from roost.service.tls import TlsFiles
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.errors import RoostError, StaleCoordinator, WorkerSuperseded, WorkerUnreachable
-from roost.scheduler.admin.commands import Action, CommandResult
-from roost.scheduler.admin.streams import CommandIds, WorkerStream, no_term
+from roost.scheduler_driver.admin.commands import Action, CommandResult
+from roost.scheduler_driver.admin.streams import CommandIds, WorkerStream, no_term
 
 NEW_TERM_WAIT_S: Final = 5.0  # several election rounds
 NEW_TERM_POLL_S: Final = 0.05

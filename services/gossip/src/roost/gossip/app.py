@@ -39,20 +39,20 @@ from roost.gossip.sockets import Sockets, advertised_address, bind_sockets, pars
 from roost.gossip.wire.codec import BytesCodec
 from roost.gossip.wire.keyring import BOOT_BYTES, Keyring
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes, sidecar_of
-from roost.placement.decider import Decider
-from roost.placement.explain.records import DecisionRecords
-from roost.placement.inputs import CatalogueChanged
-from roost.placement.plans.registry import parse_plans
-from roost.scheduler.admin.dispatch import CommandDispatcher
-from roost.scheduler.admin.operations import Operations
-from roost.scheduler.admin.streams import CommandIds
-from roost.scheduler.catalogue import SchedulerCatalogue
-from roost.scheduler.console_source import SchedulerConsoleSource
-from roost.scheduler.gateway_hub import GatewayHub
-from roost.scheduler.observers import Observer
-from roost.scheduler.recorder import StartJournal, recording
-from roost.scheduler.servicer import SchedulerApi, SchedulerServicer
-from roost.scheduler.shell import DeciderShell
+from roost.scheduler.decider import Decider
+from roost.scheduler.explain.records import DecisionRecords
+from roost.scheduler.inputs import CatalogueChanged
+from roost.scheduler.plans.registry import parse_plans
+from roost.scheduler_driver.admin.dispatch import CommandDispatcher
+from roost.scheduler_driver.admin.operations import Operations
+from roost.scheduler_driver.admin.streams import CommandIds
+from roost.scheduler_driver.catalogue import SchedulerCatalogue
+from roost.scheduler_driver.console_source import SchedulerConsoleSource
+from roost.scheduler_driver.gateway_hub import GatewayHub
+from roost.scheduler_driver.observers import Observer
+from roost.scheduler_driver.recorder import StartJournal, recording
+from roost.scheduler_driver.servicer import SchedulerApi, SchedulerServicer
+from roost.scheduler_driver.shell import DeciderShell
 from roost.service.auth.revocations import revoked_by
 from roost.service.auth.tenants import tenant_of_caller
 from roost.service.process.addresses import join

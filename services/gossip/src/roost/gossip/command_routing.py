@@ -19,8 +19,8 @@ from roost.gossip.gossip_events import GossipEvents
 from roost.gossip.local_worker import LocalWorker
 from roost.gossip.protocol.node import Node
 from roost.gossip.wire.record_format import sidecar_of
-from roost.scheduler.admin.codec import command_to_wire, result_from_wire
-from roost.scheduler.admin.commands import (
+from roost.scheduler_driver.admin.codec import command_to_wire, result_from_wire
+from roost.scheduler_driver.admin.commands import (
     Action,
     Cancel,
     Command,
@@ -31,7 +31,7 @@ from roost.scheduler.admin.commands import (
     RerouteRequests,
     UnpinModel,
 )
-from roost.scheduler.admin.streams import CommandIds
+from roost.scheduler_driver.admin.streams import CommandIds
 from roost.service.errors import RemoteError, from_rpc_error
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel

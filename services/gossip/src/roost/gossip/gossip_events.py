@@ -14,9 +14,9 @@ from roost.gossip.protocol.events import (
     SeedsUnreachable,
 )
 from roost.gossip.protocol.node import Node
-from roost.placement.inputs import SchedulerInput, Stopping, TimePassed
-from roost.scheduler.shell import DeciderShell
-from roost.scheduler.watchers import ChangeNotifier
+from roost.scheduler.inputs import SchedulerInput, Stopping, TimePassed
+from roost.scheduler_driver.shell import DeciderShell
+from roost.scheduler_driver.watchers import ChangeNotifier
 from roost.service.process.addresses import join
 from roost.service.telemetry.logs import Logger
 

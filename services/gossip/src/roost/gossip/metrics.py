@@ -11,8 +11,8 @@ from prometheus_client.registry import Collector
 from roost.cluster.worker_state import Liveness
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.wire import REJECTIONS
-from roost.scheduler.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
-from roost.scheduler.problem_metrics import ProblemMetrics
+from roost.scheduler_driver.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
+from roost.scheduler_driver.problem_metrics import ProblemMetrics
 
 # Map the node's and driver's counters to metrics. All other counters are exported as roost_gossip_events_total.
 _DATAGRAMS: Final = {"in": "datagrams_in", "out": "datagrams_out"}

@@ -11,11 +11,11 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.gossip.admin import SidecarAdmin
 from roost.gossip.gossip_events import GossipEvents
 from roost.gossip.local_worker import LocalWorker
-from roost.scheduler.admin.codec import command_from_wire, command_to_wire, result_from_wire, result_to_wire
-from roost.scheduler.admin.commands import Command
-from roost.scheduler.admin.servicer import AdminServicer
-from roost.scheduler.admin.streams import WorkerMessage, first_report, serve_stream
-from roost.scheduler.stream import watch_interval
+from roost.scheduler_driver.admin.codec import command_from_wire, command_to_wire, result_from_wire, result_to_wire
+from roost.scheduler_driver.admin.commands import Command
+from roost.scheduler_driver.admin.servicer import AdminServicer
+from roost.scheduler_driver.admin.streams import WorkerMessage, first_report, serve_stream
+from roost.scheduler_driver.stream import watch_interval
 from roost.service.codec.report_deltas import ReportReader
 from roost.service.codec.workers import outcome_to_wire
 from roost.service.rpc.incoming import Incoming

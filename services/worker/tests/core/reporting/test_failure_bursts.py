@@ -1,7 +1,7 @@
 """The backoff that a model earns when many of its requests fail together."""
 
 from roost.cluster.errors import EngineFailed
-from roost.placement.state.failures import backoff_s, strikes
+from roost.scheduler.state.failures import backoff_s, strikes
 from roost.worker.core.reporting.failures import ModelFailures
 
 LOST = EngineFailed("m", "it crashed", is_model_lost=True)

@@ -14,7 +14,7 @@ from roost.cluster.quantities import parse_count, parse_number
 from roost.cluster.setting_names import setting_name
 from roost.cluster.sizes import missing_unit, parse_size
 from roost.lab.capacity.history import History, Outcome, default_sleepers
-from roost.placement.registry import DEFAULT_POLICY, policy_names
+from roost.scheduler.registry import DEFAULT_POLICY, policy_names
 from roost.sim.load.clients import Delays
 from roost.sim.planes.report_links import Reports
 from roost.sim.request_log import RequestLog

@@ -27,7 +27,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.lab.chaos.core.scenario import PROXY, SERVER, ChaosBackend, ChaosScenario, FaultKind
 from roost.lab.chaos.leader_watch import coordinators_of
 from roost.lab.chaos.network import etcd_address_for, run_program
-from roost.placement.registry import DEFAULT_POLICY
+from roost.scheduler.registry import DEFAULT_POLICY
 from roost.worker.model_files.store.model_store import ModelStore
 
 HOST: Final = "127.0.0.1"

@@ -27,7 +27,7 @@ from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, HYBRID, RunSpec, Set
 from roost.lab.experiments.runners import simulated
 from roost.lab.experiments.runners.live import run_measured
 from roost.lab.experiments.runners.simulated import parallel_map, simulate_all
-from roost.placement.registry import policy_factory
+from roost.scheduler.registry import policy_factory
 from roost.sim.load.clients import Delays
 from roost.sim.records import RunRecord
 from roost.sim.traces import UnreadableTrace

@@ -23,7 +23,7 @@ from roost.lab.experiments.rules.keep_alive import (
 )
 from roost.lab.experiments.rules.replicas import MeanRule, PeakRule, ReplicaRule, clairvoyant_s, evaluate_autoscaling
 from roost.lab.experiments.rules.workloads import WORKLOAD_KEYS, RuleWorkload
-from roost.placement.forecast.idle_gaps import COLD_START_LOADS
+from roost.scheduler.forecast.idle_gaps import COLD_START_LOADS
 from roost.worker.core.cache.eviction import EVICTIONS
 
 NUMBER, TITLE = 6, "Foresight"

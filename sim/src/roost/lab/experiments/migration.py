@@ -14,8 +14,8 @@ from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResul
 from roost.lab.experiments.reporting.statistics import Verdict, at_most, interval
 from roost.lab.experiments.run_spec import CENTRAL, GOSSIP
 from roost.lab.experiments.runners.simulated import LOOPBACK, TIMEOUT_S, parallel_map
-from roost.placement.plans.registry import DEFAULT_PLANS
-from roost.placement.tuning.values import DEFAULT_TUNING
+from roost.scheduler.plans.registry import DEFAULT_PLANS
+from roost.scheduler.tuning.values import DEFAULT_TUNING
 from roost.sim.planes.report_links import Reports
 from roost.sim.simulation import Simulation
 from roost.sim.workers.worker import Tier

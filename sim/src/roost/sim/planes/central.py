@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import WorkerState
-from roost.placement.decider import Decider
-from roost.placement.effects import CommandEffect, LivenessEffect, WorkerChangedEffect
-from roost.placement.inputs import Reported, ReportTimeoutCheck, StreamLost
-from roost.placement.placer import Placer
+from roost.scheduler.decider import Decider
+from roost.scheduler.effects import CommandEffect, LivenessEffect, WorkerChangedEffect
+from roost.scheduler.inputs import Reported, ReportTimeoutCheck, StreamLost
+from roost.scheduler.placer import Placer
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.planes.base import SchedulerClient, SchedulerEndpoint

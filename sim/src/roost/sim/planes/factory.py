@@ -5,13 +5,13 @@ from dataclasses import dataclass, replace
 
 from roost.cluster.view import ClusterView
 from roost.gossip.core.local_view import sidecar_scheduler_config
-from roost.placement.config import SchedulerConfig
-from roost.placement.decider import Decider
-from roost.placement.plans.registry import DEFAULT_PLANS
-from roost.placement.policies.power_of_two import PowerOfTwo
-from roost.placement.registry import MakePolicy, policy_factory
-from roost.placement.tuning.rules import RuleSwitches
-from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
+from roost.scheduler.config import SchedulerConfig
+from roost.scheduler.decider import Decider
+from roost.scheduler.plans.registry import DEFAULT_PLANS
+from roost.scheduler.policies.power_of_two import PowerOfTwo
+from roost.scheduler.registry import MakePolicy, policy_factory
+from roost.scheduler.tuning.rules import RuleSwitches
+from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim.event_queue import EventQueue
 from roost.sim.faults import Fault
 from roost.sim.planes.base import SchedulerEndpoint, SimPlane

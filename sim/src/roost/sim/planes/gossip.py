@@ -17,9 +17,9 @@ from roost.cluster.worker_state import WorkerState
 from roost.flow.config import REACH_TIMEOUT_S
 from roost.gossip.core.tenant_bypass import TenantBypass
 from roost.gossip.protocol.events import Event, MemberChanged
-from roost.placement.decider import Decider
-from roost.placement.effects import CommandEffect, LoadEffect
-from roost.placement.inputs import TimePassed
+from roost.scheduler.decider import Decider
+from roost.scheduler.effects import CommandEffect, LoadEffect
+from roost.scheduler.inputs import TimePassed
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.planes.base import SchedulerClient, SchedulerEndpoint

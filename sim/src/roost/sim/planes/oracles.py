@@ -12,8 +12,8 @@ from typing import Final
 from roost.cluster.decision import Action, Decision, PlacementRequest
 from roost.cluster.worker_state import Liveness, WorkerState
 from roost.gossip.core.local_view import ARRIVAL_S, EventSink
-from roost.placement.inputs import Gossiped, RemoteDemand, SchedulerInput
-from roost.placement.state.reservations import Reservation
+from roost.scheduler.inputs import Gossiped, RemoteDemand, SchedulerInput
+from roost.scheduler.state.reservations import Reservation
 from roost.sim.event_queue import EventQueue
 from roost.sim.planes.scheduler import SimScheduler
 

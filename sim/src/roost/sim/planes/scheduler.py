@@ -1,14 +1,14 @@
-"""Run one real scheduler (`roost.placement.decider`) in virtual time: pass it requests and events, and carry out its actions."""
+"""Run one real scheduler (`roost.scheduler.decider`) in virtual time: pass it requests and events, and carry out its actions."""
 
 import math
 from collections.abc import Callable
 
 from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError
-from roost.placement.decider import Decider
-from roost.placement.effects import CommandEffect, Effect, ResultEffect, WorkerChangedEffect
-from roost.placement.inputs import SchedulerInput
-from roost.placement.queueing.model_queue import Ticket
+from roost.scheduler.decider import Decider
+from roost.scheduler.effects import CommandEffect, Effect, ResultEffect, WorkerChangedEffect
+from roost.scheduler.inputs import SchedulerInput
+from roost.scheduler.queueing.model_queue import Ticket
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.planes.base import SchedulerClient

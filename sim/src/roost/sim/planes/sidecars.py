@@ -18,7 +18,7 @@ from roost.gossip.core.records import load_of, published_status
 from roost.gossip.protocol.config import StateParameters
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
-from roost.placement.inputs import Gossiped, LivenessUpdate, RemoteDemand, Reported
+from roost.scheduler.inputs import Gossiped, LivenessUpdate, RemoteDemand, Reported
 from roost.sim.event_queue import EventQueue
 from roost.sim.planes.gossip_network import GossipNetwork
 from roost.sim.planes.oracles import Oracles

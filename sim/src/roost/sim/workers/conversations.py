@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS
-from roost.placement.cost.caches import RESTORE_BYTES_PER_S
+from roost.scheduler.cost.caches import RESTORE_BYTES_PER_S
 from roost.sim.load.request import SimRequest
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.published_speeds import KV_BYTES_PER_TOKEN, SimulatedSpeed

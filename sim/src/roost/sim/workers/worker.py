@@ -16,7 +16,7 @@ from roost.cluster.errors import ModelInUse, ModelLoadFailed, Preempted, RoostEr
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.replica import ModelOrReplica, Replica, model_of
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, ModelFailure, WorkerState
-from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, RerouteEffect
+from roost.scheduler.effects import CommandEffect, LoadEffect, MigrateEffect, RerouteEffect
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.workers.cards import CardTurns

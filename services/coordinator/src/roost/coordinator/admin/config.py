@@ -39,7 +39,7 @@ from roost.coordinator.admin.stored import EntryId, Stored
 from roost.coordinator.admin.subscribers import GATEWAY, NAME_GATEWAYS_S, WORKER, ConfigSubscriber, Subscribers
 from roost.coordinator.admin.validation import WriteRules
 from roost.coordinator.lease.leadership import Leadership
-from roost.scheduler.catalogue import SchedulerCatalogue
+from roost.scheduler_driver.catalogue import SchedulerCatalogue
 from roost.service.auth.tenants import Tenants
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.key_history import key_digest

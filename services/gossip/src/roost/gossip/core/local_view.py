@@ -19,11 +19,11 @@ from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.events import ColdChanged, Event, HotChanged, MemberChanged, MemberTransition
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.state.hot_state import Load
-from roost.placement.config import LONGEST_WAIT_S, SchedulerConfig
-from roost.placement.cost.demand import Rates
-from roost.placement.inputs import Forgotten, Gossiped, LivenessUpdate, RemoteDemand, SchedulerInput
-from roost.placement.plans.registry import DEFAULT_PLANS
-from roost.placement.queueing.dispatcher import AGING_S
+from roost.scheduler.config import LONGEST_WAIT_S, SchedulerConfig
+from roost.scheduler.cost.demand import Rates
+from roost.scheduler.inputs import Forgotten, Gossiped, LivenessUpdate, RemoteDemand, SchedulerInput
+from roost.scheduler.plans.registry import DEFAULT_PLANS
+from roost.scheduler.queueing.dispatcher import AGING_S
 
 # Assumed time from a decision until the request reaches its worker; load records written later include the request. Too small a value only
 # makes this sidecar as uninformed as the others. Too large a value counts the request twice, even after it has finished.

@@ -32,7 +32,7 @@ from roost.gossip.core.records import (
 )
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.state.cold_state import MAX_COLD_KEYS, StateTooLarge
-from roost.placement.cost.demand import Demand
+from roost.scheduler.cost.demand import Demand
 
 SHORT_REQUEST_S = 0.5  # about the time an update takes to reach all members
 IDLE_AFTER_S = 1.0  # limits changes to 1 per second per model

@@ -31,7 +31,7 @@ from roost.cluster.worker_state import (
 )
 from roost.gossip.core.work_changes import has_work_changed, have_speeds_changed, published_work
 from roost.gossip.protocol.state.hot_state import Load
-from roost.placement.state.failures import strikes
+from roost.scheduler.state.failures import strikes
 
 SIDECAR: Final = "s"
 WORKER: Final = "w"

@@ -47,7 +47,7 @@ from roost.gossip.core.records import (
     WorkerRecord,
 )
 from roost.gossip.protocol.state.hot_state import Load
-from roost.placement.cost.demand import Rates
+from roost.scheduler.cost.demand import Rates
 
 ReadRecord = Callable[[str, bytes], Record | None]
 """Decodes a record from its key and bytes, or returns None for an unknown key. Raises InvalidField."""

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.decision import PlacementRequest
-from roost.placement.decider import Decider
+from roost.scheduler.decider import Decider
 
 BACKLOG_PER_SLOT: Final = 4  # queued requests per slot that count as a backlog
 MAX_BACKLOG: Final = 64  # this many always count; it is below the worker queue length at which a sidecar holds requests back

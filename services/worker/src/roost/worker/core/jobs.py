@@ -9,7 +9,7 @@ from roost.cluster.prefix import NO_TEXT, PromptHashes, TextBytes
 from roost.cluster.replica import Replica
 from roost.cluster.tracking.run_times import RunEstimate
 from roost.cluster.worker_state import CacheResult
-from roost.placement.queueing.priority_queue import QueueHandle
+from roost.scheduler.queueing.priority_queue import QueueHandle
 from roost.worker.core.agent_tasks import TrackedConversation
 from roost.worker.core.cache.residency import Lease
 from roost.worker.core.memory.options import NO_NEED, CacheNeed

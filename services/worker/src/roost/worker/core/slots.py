@@ -13,7 +13,7 @@ from collections.abc import Callable
 from roost.cluster.decision import Tenant
 from roost.cluster.errors import NoCapacity
 from roost.cluster.replica import Replica
-from roost.placement.queueing.fairness import TenantTurns
+from roost.scheduler.queueing.fairness import TenantTurns
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.concurrency import MAX_SLOTS, Concurrency
 from roost.worker.core.fair.job_queue import FairJobQueue

@@ -5,8 +5,8 @@ from typing import Final, NamedTuple
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.models.tiers import WAKE_BYTES_PER_S
-from roost.placement.cost.caches import RESTORE_BYTES_PER_S
-from roost.placement.cost.estimates import NEVER_MEASURED
+from roost.scheduler.cost.caches import RESTORE_BYTES_PER_S
+from roost.scheduler.cost.estimates import NEVER_MEASURED
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.timings import MIN_OVERDUE_S, MeasuredTimes, overdue_after_s
 

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
-from roost.scheduler.admin.codec import grace_from_wire
+from roost.scheduler_driver.admin.codec import grace_from_wire
 from roost.service.auth.callers import caller_name
 from roost.service.codec.catalogue import catalogue_model_to_wire
 from roost.service.codec.workers import CACHE_RESULTS, model_to_wire, state_to_wire

@@ -11,7 +11,7 @@ from statistics import fmean, pstdev
 from typing import Final, NamedTuple, Protocol
 
 from roost.cluster.replica import Replica
-from roost.placement.forecast.idle_gaps import COLD_START_LOADS, MIN_GAPS, SHORTEST_S, IdleGaps, KeepAliveWindow
+from roost.scheduler.forecast.idle_gaps import COLD_START_LOADS, MIN_GAPS, SHORTEST_S, IdleGaps, KeepAliveWindow
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.cache.victims import VictimOrder
 

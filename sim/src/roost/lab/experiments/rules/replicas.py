@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from roost.placement.cost.peaks import SlidingPeak
-from roost.placement.forecast.forecaster import SAMPLE_INTERVAL_S
+from roost.scheduler.cost.peaks import SlidingPeak
+from roost.scheduler.forecast.forecaster import SAMPLE_INTERVAL_S
 
 SlotSpan = tuple[float, float]
 """A request's start and end time, in seconds."""

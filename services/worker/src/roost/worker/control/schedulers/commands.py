@@ -8,8 +8,8 @@ from google.rpc import code_pb2
 
 from roost.cluster.errors import NoCapacity, RoostError
 from roost.cluster.replica import model_of
-from roost.scheduler.admin.codec import command_from_wire
-from roost.scheduler.admin.commands import (
+from roost.scheduler_driver.admin.codec import command_from_wire
+from roost.scheduler_driver.admin.commands import (
     Action,
     Cancel,
     Command,
@@ -20,7 +20,7 @@ from roost.scheduler.admin.commands import (
     UnloadModel,
     UnpinModel,
 )
-from roost.scheduler.admin.streams import MAX_COMMANDS
+from roost.scheduler_driver.admin.streams import MAX_COMMANDS
 from roost.service.errors import to_refusal
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import coordinator_pb2

@@ -11,7 +11,7 @@ from roost.cluster.memory.victims import EvictionOrder
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import AgentTasks
-from roost.placement.tuning.values import DEFAULT_TUNING
+from roost.scheduler.tuning.values import DEFAULT_TUNING
 from roost.worker.core.cache.ram_division import NOT_SHARED, RamShare
 from roost.worker.core.cache.residency import CacheEffect, Cause, RejectLeases, Residency, Stage
 from roost.worker.core.cache.sleep import begin_sleep, needs_of, sleepers_to_stop, why_not_asleep

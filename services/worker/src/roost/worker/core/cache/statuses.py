@@ -13,7 +13,7 @@ from roost.cluster.replica import Replica
 from roost.cluster.tracking.table_versions import ChangeLog, edited
 from roost.cluster.work import ModelWork
 from roost.cluster.worker_state import MIN_READY_IN_S, AgentTasks, ModelPhase, ModelStatus
-from roost.placement.tuning.values import DEFAULT_TUNING
+from roost.scheduler.tuning.values import DEFAULT_TUNING
 from roost.worker.core.agent_tasks import TaskTracker
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency, Stage

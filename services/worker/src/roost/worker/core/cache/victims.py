@@ -6,8 +6,8 @@ The better one depends on the workload; the adaptive policy in `eviction.py` cho
 from collections.abc import Callable
 from typing import Protocol
 
-from roost.placement.cost.demand import Demand, eviction_delay_s
-from roost.placement.tuning.values import DEFAULT_TUNING
+from roost.scheduler.cost.demand import Demand, eviction_delay_s
+from roost.scheduler.tuning.values import DEFAULT_TUNING
 from roost.worker.core.cache.residency import Residency
 
 Rank = tuple[float, ...]

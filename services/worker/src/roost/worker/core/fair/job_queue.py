@@ -12,8 +12,8 @@ from roost.cluster.decision import NO_TENANT, Tenant
 from roost.cluster.errors import NoCapacity
 from roost.cluster.names import PRIORITIES
 from roost.cluster.replica import Replica
-from roost.placement.queueing.fairness import FairShareKey, QueueHead, Shares, served_meanwhile
-from roost.placement.queueing.priority_queue import RETRY_AFTER_S, PriorityQueue
+from roost.scheduler.queueing.fairness import FairShareKey, QueueHead, Shares, served_meanwhile
+from roost.scheduler.queueing.priority_queue import RETRY_AFTER_S, PriorityQueue
 from roost.worker.core.jobs import Job
 
 

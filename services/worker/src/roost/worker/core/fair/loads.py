@@ -16,7 +16,7 @@ from typing import Final
 from roost.cluster.decision import NO_TENANT, Tenant
 from roost.cluster.memory.pools import Holding
 from roost.cluster.replica import Replica
-from roost.placement.queueing.fairness import FairShareKey, Shares
+from roost.scheduler.queueing.fairness import FairShareKey, Shares
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.residency import Lease, Residency, Stage
 

@@ -9,7 +9,7 @@ from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.replica import ModelOrReplica, Replica, as_replica, model_of
 from roost.cluster.worker_state import CacheResult
-from roost.placement.forecast.idle_gaps import COLD_START_LOADS
+from roost.scheduler.forecast.idle_gaps import COLD_START_LOADS
 from roost.worker.core.cache.load_starter import no_gpu_for_replica
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from roost.cluster.errors import EngineFailed, RoostError
 from roost.cluster.replica import ModelOrReplica, further_replicas
 from roost.cluster.worker_state import MAX_FAILING, MAX_FAILURE_TEXT, NOTHING_FAILS, ModelFailure
-from roost.placement.state.failures import HALF_OPEN_AFTER, JITTER, backoff_s, strikes
+from roost.scheduler.state.failures import HALF_OPEN_AFTER, JITTER, backoff_s, strikes
 
 NO_FAILURE = ModelFailure()
 

@@ -1,1 +1,0 @@
-"""The scheduling logic, free of IO, that picks a worker for each request. Coordinator and sidecars share it. Start with `decider.py`."""

@@ -1,1 +1,0 @@
-"""Placement policies, which choose a worker for a request. `placement.registry` finds them by name."""

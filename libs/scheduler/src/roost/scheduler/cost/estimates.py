@@ -1,0 +1,554 @@
+"""Estimate how long a request would wait on a worker before it starts. Defaults in `Tuning` stand in for missing measurements.
+
+1. A slot frees every `service time / slots` seconds, so a request waits for `ahead + 1 - free` such intervals.
+2. A model that is not ready loads in parallel, once memory is free. Requests already waiting for that load start first.
+3. The wait is the expected maximum of the slot wait and the load time. It exceeds both, because the slot wait is random.
+4. If the model has a concurrency limit, step 1 is also applied to that limit, and the longer wait counts.
+
+The load time depends on the storage tier of the model's weights: a sleeping model wakes, a model on disk loads, and any other is first
+fetched from a peer or the hub. A fetch needs no memory, so it overlaps the wait for memory.
+"""
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import NamedTuple
+
+from roost.cluster.catalogue import MAX_MODELS
+from roost.cluster.decision import PlacementRequest
+from roost.cluster.memory.pools import Holding
+from roost.cluster.model_spec import GGUF_ENGINES, is_external
+from roost.cluster.models.tiers import EXTERNAL, WAKE_BYTES_PER_S, StorageTier
+from roost.cluster.replica import ModelOrReplica, Replica, model_of
+from roost.cluster.tracking.stored_models import has_adapter_loaded, tier_on
+from roost.cluster.tracking.worker_memory import holding_of
+from roost.cluster.view import ClusterView, WorkerEntry
+from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, ReportDelta
+from roost.scheduler.cost.demand import Demand, DemandSnapshot
+from roost.scheduler.cost.grown_sizes import as_large_as_replicas
+from roost.scheduler.cost.memory import HeldMemory
+from roost.scheduler.cost.service_times import ServiceTimes
+from roost.scheduler.cost.workloads import Workloads
+from roost.scheduler.state.candidate import DEPENDS_ON_MODEL, FREE_SLOT, Candidate, Estimate
+from roost.scheduler.state.occupancy import ahead_and_free, ahead_in_turns, count_blocked
+from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
+
+_DISK = StorageTier.DISK  # cached: enum member lookup is slow
+NEVER_MEASURED = ModelTiming()
+NO_TIMINGS: Mapping[ModelOrReplica, ModelTiming] = {}
+
+
+class LearnedSnapshot(NamedTuple):
+    """The scheduler's saved estimates of each model's service time, load time and request rate."""
+
+    service_time_s: tuple[tuple[str, float], ...]
+    load_time_s: tuple[tuple[str, float], ...]
+    demand: DemandSnapshot
+
+
+class _Load(NamedTuple):
+    """The `seconds` until a model is ready. The other fields are as in `Estimate`."""
+
+    seconds: float
+    memory_s: float = 0.0
+    fetch_s: float = 0.0
+    tier: StorageTier | None = None
+
+    def estimate(self, wait_s: float, ahead: int, *, is_loading: bool = False, guessed_s: float = 0.0) -> Estimate:
+        """Return the estimate for a request that waits `wait_s` in all, for this load and for a slot."""
+        return Estimate(
+            wait_s,
+            ahead,
+            load_s=self.seconds,
+            is_loading=is_loading,
+            memory_s=self.memory_s,
+            fetch_s=self.fetch_s,
+            tier=self.tier,
+            guessed_s=guessed_s,
+        )
+
+
+class WaitEstimator:
+    """Estimates how long a request would wait on a worker, from request rates and the service and load times that workers report.
+
+    The callback `has_ready(model)` says whether any worker has the model loaded. If so, other workers can copy its files from there.
+    """
+
+    def __init__(
+        self,
+        view: ClusterView,
+        has_ready: Callable[[str], bool] = lambda _model: False,
+        tuning: Tuning = DEFAULT_TUNING,
+        ready_on: Callable[[str], Mapping[str, Candidate]] = lambda _model: {},
+    ) -> None:
+        self._ready_on = ready_on
+        self._tuning = tuning
+        self._view = view
+        self._has_ready = has_ready
+        self.demand = Demand(tuning.demand_window_s, tuning=tuning)
+        self.services = ServiceTimes(tuning)
+        self.workloads = Workloads(tuning, self.runs_locally)
+        self._load_time_s: dict[str, float] = {}
+        self._mean_load_s = 0.0  # over all measured models; 0.0 before the first measurement
+
+    def runs_locally(self, model: str) -> bool:
+        """Return whether a model computes on its worker's own hardware, unlike an external server's or a simulated one."""
+        known = self._view.model(model)
+        return known is not None and known.size_bytes > 0 and not known.is_simulated
+
+    # --- learning from reports ---
+
+    def learn(self, before: WorkerEntry | None, after: WorkerEntry | None, delta: ReportDelta | None = None) -> None:
+        """Update the service and load time estimates from a worker's report.
+
+        `before` is None for a new worker, and `after` for a removed one. `delta` lists the timings that may have changed.
+        """
+        if before is not None and after is not None and bool(before.state.pools) != bool(after.state.pools):
+            self.learn(before, None)  # its measurements belong to another kind of worker now
+            before, delta = None, None
+        old = NO_TIMINGS if before is None else before.state.timings
+        new = NO_TIMINGS if after is None else after.state.timings
+        changed = _changed_timings(old, new, delta)
+        if not changed:
+            return
+        models = [name for name in changed if isinstance(name, str)]  # a further replica has only speeds of its own
+        self.services.learn(models, old, new)
+        self.workloads.learn(changed, None if before is None else before.state, None if after is None else after.state)
+        for model in models:
+            load_s = new.get(model, NEVER_MEASURED).load_time_s
+            has_space = model in self._load_time_s or len(self._load_time_s) < MAX_MODELS
+            if load_s and load_s != old.get(model, NEVER_MEASURED).load_time_s and has_space:
+                self._load_time_s[model] = load_s
+                self._follow_load_times()
+
+    def _follow_load_times(self) -> None:
+        """Update the mean load time, and the demand window that is a multiple of it."""
+        self._mean_load_s = math.fsum(self._load_time_s.values()) / max(1, len(self._load_time_s))
+        self.demand.set_window(self.duration_s(self._tuning.demand_window_loads, self._tuning.demand_window_s))
+
+    def duration_s(self, loads: float, at_least_s: float) -> float:
+        """Return `loads` times the mean measured load time, or `at_least_s` if that is longer."""
+        return max(at_least_s, loads * self._mean_load_s)
+
+    def snapshot(self) -> LearnedSnapshot:
+        return LearnedSnapshot(tuple(self.services.by_model.items()), tuple(self._load_time_s.items()), self.demand.snapshot())
+
+    def restore(self, snapshot: LearnedSnapshot) -> None:
+        """Replace the estimated service times, load times and request rates with those of a snapshot."""
+        self.services.restore(snapshot.service_time_s)
+        self._load_time_s = dict(snapshot.load_time_s)
+        self._follow_load_times()
+        self.demand.restore(snapshot.demand)
+
+    # --- the wait for a model that is ready ---
+
+    def of(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
+        """Estimate how long the request would wait before it starts, if it were sent to the worker `candidate` now."""
+        model = request.model
+        if model not in candidate.ready:
+            if model in candidate.loading or model in candidate.reserved.by_model:
+                return self._behind_load(candidate, request, now)
+            return self._with_cold_start(candidate, request, now)
+        base = self._base(candidate)
+        if base is FREE_SLOT:  # at any priority
+            return base
+        if request.priority or base is DEPENDS_ON_MODEL:
+            return self._of_ready(candidate, request)
+        return base
+
+    def _of_ready(self, candidate: Candidate, request: PlacementRequest) -> Estimate:
+        status = candidate.state.models[request.model]
+        if status.overdue_s:
+            estimate = self._for_slot(candidate, request, status)
+            return replace(estimate, wait_s=estimate.wait_s + status.overdue_s, guessed_s=status.overdue_s)
+        own_requests = status.in_flight + status.queued + candidate.reserved.by_model.get(request.model, 0)
+        has_free_slot = candidate.state.busy_slots > 0 and candidate.outstanding < candidate.state.slots  # none busy may mean not reported
+        if has_free_slot and own_requests < status.max_parallel:
+            return FREE_SLOT
+        return self._for_slot(candidate, request, status)
+
+    def _for_slot(self, candidate: Candidate, request: PlacementRequest, status: ModelStatus) -> Estimate:
+        """Estimate the wait for one of the worker's slots, and for one of the model's own if it may use only some."""
+        model = request.model
+        ahead, free = ahead_and_free(candidate, request.priority)
+        # Requests that wait for a load, or for another model at its limit, take no free slot.
+        competing = max(ahead - count_blocked(candidate), min(status.queued, ahead))
+        waiting = competing - free
+        round_size = _round_size(candidate)
+        if waiting > round_size and not _has_more_urgent(candidate, request.priority):
+            # The worker's models take turns, so the request passes most of another model's backlog.
+            waiting = int(min(waiting, max(round_size, ahead_in_turns(candidate, model))))
+        wait_s = self._slot_wait_s(candidate, model, waiting + 1)
+        if not 0 < status.max_parallel < candidate.state.slots:
+            return FREE_SLOT if waiting < 0 else Estimate(wait_s, ahead=waiting)
+        own_waiting = _waiting_for_own_slots(candidate, request, status, ahead)
+        own_wait_s = (own_waiting + 1) * self.model_service_s(candidate, model) / status.max_parallel
+        return Estimate(max(wait_s, own_wait_s), ahead=max(0, waiting, own_waiting))
+
+    def ready_wait_s(self, candidate: Candidate, request: PlacementRequest) -> float:
+        """Quickly estimate how long a default-priority request would wait on a worker that already has its model loaded."""
+        base = self._base(candidate)
+        return base.wait_s if base.wait_s >= 0 else self._of_ready(candidate, request).wait_s
+
+    def base_wait_s(self, candidate: Candidate) -> float | None:
+        """Return how long a default-priority request would queue on this worker. Return None if the wait differs from model to model."""
+        base = self._base(candidate)
+        return None if base is DEPENDS_ON_MODEL else base.wait_s
+
+    def _base(self, candidate: Candidate) -> Estimate:
+        return candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
+
+    def _base_estimate(self, candidate: Candidate) -> Estimate:
+        """Estimate how long a default-priority request would queue on this worker. Return DEPENDS_ON_MODEL if that varies by model."""
+        slots = candidate.state.slots
+        if candidate.has_limits or candidate.has_overdue:
+            return DEPENDS_ON_MODEL
+        ahead, free = ahead_and_free(candidate, 0)
+        waiting = ahead - free
+        if waiting < 0:
+            return FREE_SLOT
+        if waiting > _round_size(candidate):
+            return DEPENDS_ON_MODEL
+        if candidate.is_loading and count_blocked(candidate):  # without concurrency limits, only a load blocks requests
+            return DEPENDS_ON_MODEL
+        service_s = candidate.service_time_s
+        if service_s is None:
+            service_s = candidate.cache_service_time(self._mean_service_s(candidate))
+        if not service_s:
+            return DEPENDS_ON_MODEL
+        return Estimate((waiting + 1) * service_s / slots, ahead=waiting)
+
+    # --- the wait for a load ---
+
+    def _behind_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
+        """Estimate the request's wait on a worker that is already loading its model, or is about to."""
+        model = request.model
+        status = candidate.state.models.get(model)
+        ahead, free = ahead_and_free(candidate, request.priority)
+        concurrency = candidate.state.slots
+        same_load = candidate.reserved.by_model.get(model, 0)
+        if status is None:
+            load = self._new_load(candidate, model, now)
+        else:
+            load = _Load(self._remaining_load_s(candidate, status, now))
+            concurrency = min(concurrency, status.max_parallel or concurrency)
+            same_load += status.queued
+            if model in candidate.fetching:  # `ahead` leaves out the requests that wait for a download
+                ahead += status.queued
+        same_load = min(ahead, same_load)
+
+        # The requests that wait for the same load start first, `concurrency` at a time.
+        wait_s = load.seconds + self._slot_wait_s(candidate, model, same_load + 1 - concurrency, concurrency)
+        # Meanwhile the other models' requests must free a slot.
+        wait_s = self._with_slot_wait_s(candidate, model, wait_s, releases=ahead - same_load + 1 - free)
+        # Neither can be faster than the worker gets through all of them.
+        wait_s = max(wait_s, self._slot_wait_s(candidate, model, ahead + 1 - free))
+
+        # A worker reports a model's slots only with its load, so until then the queueing is a guess.
+        guessed_s = wait_s - load.seconds if status is None else status.overdue_s
+        return load.estimate(wait_s, max(0, ahead - free), is_loading=status is not None, guessed_s=guessed_s)
+
+    def _with_cold_start(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
+        """Estimate the request's wait if it caused a load on this worker."""
+        load = self._new_load(candidate, request.model, now)
+        base = self._base(candidate)
+        if base is FREE_SLOT:
+            return load.estimate(load.seconds, ahead=0)
+        if request.priority or base is DEPENDS_ON_MODEL:
+            ahead, free = ahead_and_free(candidate, request.priority)
+            wait_s = self._with_slot_wait_s(candidate, request.model, load.seconds, releases=ahead + 1 - free)
+            return load.estimate(wait_s, max(0, ahead - free))
+        releases = base.ahead + 1
+        return load.estimate(_expected_max_s(load.seconds, base.wait_s / releases, releases), base.ahead)
+
+    def _new_load(self, candidate: Candidate, model: str, now: float) -> _Load:
+        """Estimate a load that the worker has not begun."""
+        memory_s = self._memory_s(candidate, model, now)
+        tier = self.tier(candidate, model)
+        if tier is _DISK:
+            return _Load(self.disk_load_s(candidate, model) + memory_s, memory_s)
+        fetch_s = self._fetch_s(candidate, model, tier)
+        memory_s = max(0.0, memory_s - fetch_s)  # a fetch needs no memory, so it overlaps that wait
+        return _Load(self.full_load_s(candidate, model) + memory_s, memory_s, fetch_s, tier)
+
+    def _remaining_load_s(self, candidate: Candidate, status: ModelStatus, now: float) -> float:
+        if status.ready_in_s:
+            return max(0.0, status.ready_in_s - candidate.entry.age_s(now))
+        return self.full_load_s(candidate, status.name)
+
+    def _with_slot_wait_s(self, candidate: Candidate, model: str, ready_s: float, *, releases: int) -> float:
+        """Return when a model is ready, which takes `ready_s`, and `releases` requests have freed their slots too."""
+        if releases <= 0:
+            return ready_s
+        return _expected_max_s(ready_s, self._slot_wait_s(candidate, model, 1), releases)
+
+    # --- service times ---
+
+    def model_service_s(self, candidate: Candidate, model: str) -> float:
+        """Return the mean run time of one request for the model on the worker: as measured, else the mean of all models, else a default."""
+        services = self.services
+        service_s = services.pooled_s(model) if services.undersampled else services.by_model.get(model)
+        if service_s and model in self.workloads.typical:
+            return service_s * self.workloads.slowness(candidate.state, model)
+        return service_s or services.mean_s or self._tuning.default_service_s
+
+    def _slot_wait_s(self, candidate: Candidate, model: str, releases: int, concurrency: int = 0) -> float:
+        """Estimate the seconds until a given number of requests (`releases`) finish on the worker and free their slots.
+
+        `concurrency` is how many requests run at once; 0 means the worker's slot count.
+        """
+        return releases * self.mixed_service_s(candidate, model) / (concurrency or candidate.state.slots) if releases > 0 else 0.0
+
+    def mixed_service_s(self, candidate: Candidate, model: str) -> float:
+        """Return the mean run time of one request on the worker, across its models. If it has no data, return the run time for `model`."""
+        service_s = candidate.service_time_s
+        if service_s is None:
+            service_s = candidate.cache_service_time(self._mean_service_s(candidate))
+        return service_s or self.model_service_s(candidate, model)
+
+    def _mean_service_s(self, candidate: Candidate) -> float:
+        """Return the mean run time of the worker's running and queued requests. If idle, average the models it has timed; 0.0 if none."""
+        requests, total_s, model_service_s = 0, 0.0, self.model_service_s
+        for status in candidate.statuses:
+            if weight := status.in_flight + status.queued:
+                requests += weight
+                total_s += weight * model_service_s(candidate.record_of(status.replica), status.name)
+        if requests:
+            return total_s / requests
+        measured = [model_service_s(candidate, model_of(name)) for name, timing in candidate.state.timings.items() if timing.service_time_s]
+        return math.fsum(measured) / len(measured) if measured else 0.0
+
+    @property
+    def is_service_known(self) -> bool:
+        """Whether any worker has measured a service time yet."""
+        return bool(self.services.by_model)
+
+    def is_load_measured(self, model: str) -> bool:
+        """Return whether any worker has measured the model's load time."""
+        return model in self._load_time_s
+
+    def is_load_confirmed(self, candidate: Candidate, model: str) -> bool:
+        """Return whether several loads agree on their time: this worker's, or another's if it has had none.
+
+        A first start may be many times slower than the next.
+        """
+        timings = [candidate.state.timings.get(model, NEVER_MEASURED)]
+        if not timings[0].load_time_s:
+            timings = [entry.state.timings.get(model, NEVER_MEASURED) for entry in self._view.entries.values()]
+        return any(each.load_time_s > 0 and not each.is_load_doubtful for each in timings)
+
+    def certain_wait_s(self, estimate: Estimate) -> float:
+        """Return a cautious estimate of a request's wait, so that deadline checks do not reject requests on a guess.
+
+        Queueing time is left out until a request duration has been measured. The time for a model download that has not started is left out
+        too: otherwise every request might be rejected, and the download would never start.
+        """
+        return (estimate.wait_s if self.is_service_known else estimate.load_s or 0.0) - estimate.fetch_s - estimate.guessed_s
+
+    # --- load times ---
+
+    def tier(self, candidate: Candidate, model: str) -> StorageTier:
+        """Return where the worker would get the model's weights from, such as its memory, its disk, another worker or the hub."""
+        known, state = self._catalogue_entry(candidate, model), candidate.state
+        if known is None or not known.download_bytes:
+            return tier_on(state, model, known, is_on_peer=False) if model in state.stored or model in state.models else _DISK
+        return tier_on(state, model, known, is_on_peer=self._view.storage.has_files(model) or self._has_ready(model))
+
+    def tier_name(self, candidate: Candidate, model: str) -> str:
+        """Return a label (such as "disk") for where the worker would get the model's weights from, for `roost explain`."""
+        known = self._view.model(model)
+        if known is not None and is_external(known) and model not in candidate.ready:
+            return EXTERNAL
+        return self.tier(candidate, model).value
+
+    def full_load_s(self, candidate: Candidate, model: str) -> float:
+        """Return the seconds that the worker needs to load the model, with any download. If already loaded, assume a load from disk."""
+        tier = _DISK if model in candidate.ready else self.tier(candidate, model)
+        if tier is _DISK:
+            return self.disk_load_s(candidate, model)
+        if tier is StorageTier.ASLEEP:
+            return self._wake_s(candidate, model)
+        return self._fetch_s(candidate, model, tier) + self.disk_load_s(candidate, model)
+
+    def replica_load_s(self, candidate: Candidate, model: str) -> float:
+        """Return the seconds needed to add a replica of the model, by loading it from disk or, if faster, waking it from sleep mode."""
+        load_s, sleeping_on = self.disk_load_s(candidate, model), self._view.storage.asleep.of(model)
+        if not sleeping_on:
+            return load_s
+        timing = self._view.entries[sleeping_on[0]].state.timings.get(model, NEVER_MEASURED)
+        return min(load_s, timing.wake_time_s or self.size_bytes(candidate, model) / WAKE_BYTES_PER_S)
+
+    def return_s(self, candidate: Candidate, model: str) -> float:
+        """Return the seconds that a model needs to come back after an eviction. One that has woken on this worker will sleep again."""
+        load_s = self.disk_load_s(candidate, model)
+        timing = candidate.state.timings.get(model, NEVER_MEASURED)
+        return min(load_s, timing.unload_time_s + timing.wake_time_s) if timing.wake_time_s else load_s
+
+    def downtime_share(self, candidate: Candidate, victim: str, sleeper: str) -> float:
+        """Estimate how long an evicted model would be unavailable, as a fraction (at most 1.0) of its `return_s`.
+
+        The model `victim` is evicted so that the model `sleeper` can wake from sleep mode. If both use the same engine, `victim` is assumed
+        to sleep too, so it can come back faster.
+        """
+        known, sleeping = self._catalogue_entry(candidate, victim), self._catalogue_entry(candidate, sleeper)
+        if known is None or sleeping is None or known.engine != sleeping.engine:
+            return 1.0
+        # The models swap and swap back: 2 sleeps and 2 wake-ups.
+        downtime_s = 2.0 * (self.unload_s(candidate, sleeper) + self._wake_s(candidate, sleeper))
+        load_s = self.return_s(candidate, victim)
+        return downtime_s / load_s if downtime_s < load_s else 1.0
+
+    def needs_memory_soon(self, candidate: Candidate, model: str) -> bool:
+        """Return whether to set memory aside now for a model that the worker is downloading or loading.
+
+        A download needs no memory until it is nearly done, meaning that the time left is at most the model's load time from disk.
+        """
+        if model not in candidate.fetching:
+            return True
+        return self._fetch_s(candidate, model, StorageTier.FETCHING) <= self.disk_load_s(candidate, model)
+
+    def unload_s(self, candidate: Candidate, model: str) -> float:
+        """Return how long the model takes to release its memory on the worker once it is evicted; 0.0 if never measured."""
+        return candidate.state.timings.get(model, NEVER_MEASURED).unload_time_s
+
+    def adapter_load_s(self, candidate: Candidate, adapter: str) -> float:
+        """Return the time to load a LoRA adapter into its base model on the worker; 0.0 if the adapter is loaded."""
+        if has_adapter_loaded(candidate.state, adapter):
+            return 0.0
+        known, timing = self._catalogue_entry(candidate, adapter), candidate.state.timings.get(adapter, NEVER_MEASURED)
+        if known is not None and known.is_variant:
+            return 0.0
+        return timing.load_time_s or (0.0 if known is None else known.load_time_s) or self._tuning.default_adapter_load_s
+
+    def _wake_s(self, candidate: Candidate, model: str) -> float:
+        """Return the seconds to wake a model from sleep mode: as measured on this worker, else estimated from the model's size."""
+        timing = candidate.state.timings.get(model, NEVER_MEASURED)
+        return timing.wake_time_s or self.size_bytes(candidate, model) / WAKE_BYTES_PER_S
+
+    def _fetch_s(self, candidate: Candidate, model: str, tier: StorageTier | None) -> float:
+        """Estimate the seconds that the worker needs to download the model's files from another worker or the model hub."""
+        known = self._catalogue_entry(candidate, model)
+        if known is None or tier not in (StorageTier.FETCHING, StorageTier.PEER, StorageTier.HUB):
+            return 0.0
+        storage, stored = self._view.storage, candidate.state.stored.get(model)
+        left_bytes = known.download_bytes if known.download_bytes > 1 else known.size_bytes
+        if stored is not None:
+            left_bytes = max(0, (stored.size_bytes or left_bytes) - stored.done_bytes)
+        is_copy = tier is StorageTier.PEER or (tier is StorageTier.FETCHING and storage.has_files(model))
+        return left_bytes / max(1.0, storage.bytes_per_s(candidate.state.fetch_rates, is_copy=is_copy))
+
+    def disk_load_s(self, candidate: Candidate, model: str) -> float:
+        """Return the model's load time from disk: as measured on this worker, else on any, else as configured or estimated by size."""
+        timing = candidate.state.timings.get(model)
+        if timing is not None and timing.load_time_s:
+            return timing.load_time_s
+        measured_s = self._load_time_s.get(model)
+        return _default_load_s(self._catalogue_entry(candidate, model), self._tuning) if measured_s is None else measured_s
+
+    # --- memory ---
+
+    def _memory_s(self, candidate: Candidate, model: str, now: float) -> float:
+        """Return the seconds until the worker has enough free memory to load the model."""
+        worker = candidate.host
+        known = self._catalogue_entry(worker, model)
+        if known is None or not known.size_bytes or not worker.state.memory_capacity_bytes:
+            return 0.0
+        held = worker.held_memory or worker.cache_held_memory(self._held_memory(worker, model))
+        after_report_s = held.seconds_until(_holding_on(candidate, model, known))
+        return max(0.0, after_report_s - worker.entry.age_s(now))
+
+    def _held_memory(self, worker: Candidate, model: str) -> HeldMemory:
+        return HeldMemory(
+            worker.state,
+            worker.statuses,
+            holding_for=lambda replica: self.holding_for(worker, replica),
+            load_s=lambda status: status.ready_in_s or self.full_load_s(worker.record_of(status.replica), status.name),
+            service_s=self.mixed_service_s(worker, model),
+            fetching=worker.fetching,
+        )
+
+    def holding(self, candidate: Candidate, model: str) -> Holding:
+        """Return the host and GPU memory that the model would use on the worker; zero if unknown."""
+        known = self._catalogue_entry(candidate, model)
+        if known is None:
+            return Holding(0)
+        wanted = _holding_on(candidate, model, known)
+        return as_large_as_replicas(wanted, candidate, known.name, self._ready_on(known.name)) if known.is_auto_sized else wanted
+
+    def holding_for(self, worker: Candidate, replica: Replica) -> Holding:
+        """Return `holding` for any replica of the worker."""
+        return self.holding(worker.record_of(replica), replica.model)
+
+    def size_bytes(self, candidate: Candidate, model: str) -> int:
+        """Return the memory that the model would use on the worker; 0 if unknown."""
+        known = self._catalogue_entry(candidate, model)
+        if known is None:
+            return 0
+        return self.holding(candidate, model).size_bytes if known.is_auto_sized else known.size_bytes
+
+    def _catalogue_entry(self, candidate: Candidate, model: str) -> CatalogueModel | None:
+        """Return the model's settings from the worker's list of loadable models, else from the cluster-wide list."""
+        catalogue = candidate.entry.catalogue
+        return (None if catalogue is None else catalogue.models.get(model)) or self._view.model(model)
+
+
+def _changed_timings(
+    old: Mapping[ModelOrReplica, ModelTiming], new: Mapping[ModelOrReplica, ModelTiming], delta: ReportDelta | None
+) -> list[ModelOrReplica]:
+    """Return the names whose timings differ between 2 reports. Without a `delta`, all are compared."""
+    if delta is None and old == new:
+        return []
+    names = {*old, *new} if delta is None else delta.changed_timings
+    return [name for name in names if old.get(name) != new.get(name)]
+
+
+def _waiting_for_own_slots(candidate: Candidate, request: PlacementRequest, status: ModelStatus, ahead: int) -> int:
+    """Count the requests that wait before this one for the slots that its model may use. Free slots make the count negative."""
+    reserved = candidate.reserved
+    on_their_way = reserved.by_model.get(request.model, 0)
+    # Less urgent requests that were sent earlier arrive first, and take free slots.
+    less_urgent = min(reserved.count - reserved.at_or_above(request.priority), on_their_way)
+    free = max(0, status.max_parallel - status.in_flight - less_urgent)
+    return min(status.queued + on_their_way, ahead) - free
+
+
+def _holding_on(candidate: Candidate, model: str, known: CatalogueModel) -> Holding:
+    """Return the host and GPU memory that the candidate's replica needs. One in sleep mode must wake on the same GPUs as before."""
+    worker = candidate.host
+    if known.footprint is None or not worker.state.pools:
+        return Holding(known.size_bytes)
+    replica = candidate.replica_of(model)
+    stored = worker.state.stored.get(replica.key)
+    if stored is not None and stored.footprint is not None and len(stored.footprint.cards) == known.footprint.gpus:
+        return holding_of(known).on(stored.footprint.cards)
+    return holding_of(known).avoiding(worker.sibling_cards(replica))
+
+
+def _round_size(candidate: Candidate) -> float:
+    """Return the length of a worker's queue beyond which a request's place in it depends on its model."""
+    return candidate.state.slots + len(candidate.ready) if len(candidate.ready) > 1 else math.inf
+
+
+def _has_more_urgent(candidate: Candidate, priority: int) -> bool:
+    return any(candidate.state.queue_by_priority[priority + 1 :])
+
+
+def _expected_max_s(load_s: float, interval_s: float, releases: int) -> float:
+    """Estimate the seconds until a request has both its model loaded and a free slot. The two waits overlap.
+
+    The load takes `load_s`. `releases` is how many requests must finish to free a slot, and `interval_s` is the mean time between
+    completions.
+    """
+    left_s = load_s - (releases - 1) * interval_s  # load time left when the last interval begins
+    return load_s + interval_s * math.exp(-left_s / interval_s) if left_s > 0 else releases * interval_s
+
+
+def _default_load_s(known: CatalogueModel | None, tuning: Tuning) -> float:
+    """Return a model's configured load time, or estimate it from the size. A model on an external server (size 0) needs no load."""
+    if known is None or (known.size_bytes == 0 and not known.engine):
+        return tuning.default_load_s
+    if known.load_time_s:
+        return known.load_time_s
+    if known.engine in GGUF_ENGINES:
+        return tuning.llamacpp_start_s + known.size_bytes / tuning.llamacpp_load_bytes_per_s
+    return known.size_bytes / tuning.default_load_bytes_per_s

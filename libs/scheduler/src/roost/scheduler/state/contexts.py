@@ -1,0 +1,50 @@
+"""Compare the contexts that workers give a model. They differ with each worker's memory, settings and server."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from roost.scheduler.state.candidate import Candidate, Group
+
+
+class UnequalContexts(NamedTuple):
+    """A model's `longest` context, and the workers with a `shorter` one. An unknown context may have any length, so it is infinite."""
+
+    longest: float
+    shorter: Mapping[str, int]
+
+    def too_short_for(self, tokens: float) -> frozenset[str]:
+        """Return the workers that cannot take this many tokens. Those with the longest context are left to say so themselves."""
+        return frozenset([name for name, context_tokens in self.shorter.items() if context_tokens <= tokens])
+
+
+_EQUAL: Final = UnequalContexts(math.inf, {})
+
+
+class Contexts:
+    """Caches each model's contexts on the workers in `groups_for` it. Call `clear` when a worker joins or leaves."""
+
+    def __init__(self, groups_for: Callable[[str], Sequence[Group]]) -> None:
+        self._groups_for = groups_for
+        self._by_model: dict[str, UnequalContexts] = {}
+
+    def clear(self) -> None:
+        self._by_model.clear()
+
+    def of(self, model: str) -> UnequalContexts:
+        """Return the model's contexts. `shorter` is empty if they are equal."""
+        found = self._by_model.get(model)
+        if found is not None:
+            return found
+        tokens = {each.node_id: _context_on(each, model) for group in self._groups_for(model) for each in group.members}
+        if not tokens:  # any name may be asked for, so this is not kept
+            return _EQUAL
+        longest = max([each or math.inf for each in tokens.values()])
+        found = self._by_model[model] = UnequalContexts(longest, {name: each for name, each in tokens.items() if 0 < each < longest})
+        return found
+
+
+def _context_on(candidate: Candidate, model: str) -> int:
+    catalogue = candidate.entry.catalogue
+    known = None if catalogue is None else catalogue.models.get(model)
+    return 0 if known is None else known.context_tokens
