@@ -11,8 +11,8 @@ from roost.cli.compose.fixed_settings import FIXED_SETTINGS
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
 from roost.gossip.settings import GossipSettings
-from roost.service.process import compose_environment
-from roost.service.settings import ServiceSettings, variable_names
+from roost.infra.process import compose_environment
+from roost.infra.settings import ServiceSettings, variable_names
 from roost.worker.settings import WorkerSettings
 
 FOLDER = Path(__file__).parents[1] / "deploy/docker"

@@ -22,13 +22,13 @@ from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.settings import GatewaySettings
 from roost.gossip.metrics import GossipMetrics
 from roost.gossip.settings import GossipSettings
+from roost.infra.auth.api_keys import KeyRing
+from roost.infra.auth.roles import roles_table
+from roost.infra.errors import status_table
+from roost.infra.records.spool import Spool
+from roost.infra.settings import settings_table
+from roost.infra.telemetry.metrics import ServiceMetrics
 from roost.scheduler.tuning.rules import RULES
-from roost.service.auth.api_keys import KeyRing
-from roost.service.auth.roles import roles_table
-from roost.service.errors import status_table
-from roost.service.records.spool import Spool
-from roost.service.settings import settings_table
-from roost.service.telemetry.metrics import ServiceMetrics
 from roost.v1 import (
     admin_pb2,
     coordinator_pb2,

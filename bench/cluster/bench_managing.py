@@ -19,7 +19,7 @@ import uvloop
 from roost.client import RoostClient
 from roost.coordinator.database.connection import Database
 from roost.coordinator.database.schema import ENTRIES
-from roost.service.auth.api_keys import new_key
+from roost.infra.auth.api_keys import new_key
 
 sys.path.extend(str(Path(__file__).parents[2] / folder) for folder in ("bench/gateway", "tests/support"))
 import bench_request_path as path

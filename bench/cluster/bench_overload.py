@@ -28,11 +28,11 @@ from cluster_under_test import MODES, running_cluster
 from roost.client import CallTimedOut, GenerationInterrupted
 from roost.cluster.errors import RoostError
 from roost.gateway.text_client import TextClient, Token
+from roost.infra.errors import retry_after_s
 from roost.lab.chaos.clients import PROMPT_REJECTION_S
 from roost.lab.chaos.cluster import MODEL, ChaosSetup
 from roost.lab.chaos.core.report import MIN_GOODPUT
 from roost.lab.chaos.core.stream_check import GoodputTracker
-from roost.service.errors import retry_after_s
 
 WORKERS, SLOTS = 3, 4
 MIN_TOKENS, MAX_TOKENS = 6, 18

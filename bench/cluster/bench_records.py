@@ -23,8 +23,8 @@ from sqlalchemy import Connection, func, literal, select, text
 from roost.coordinator.database import record_reads, record_writes
 from roost.coordinator.database.connection import Database
 from roost.coordinator.database.schema import COUNTS, REQUESTS, USAGE
-from roost.service.records.queries import periods_of
-from roost.service.times import DAY_S
+from roost.infra.records.queries import periods_of
+from roost.infra.times import DAY_S
 from roost.v1 import records_pb2 as wire
 
 sys.path.extend(str(Path(__file__).parents[2] / folder) for folder in ("bench/gateway", "tests/support"))

@@ -26,7 +26,7 @@ import httptools
 import uvloop
 
 from roost.client import AsyncClient
-from roost.service.process.lifecycle import raise_open_file_limit
+from roost.infra.process.lifecycle import raise_open_file_limit
 
 sys.path.extend(str(Path(__file__).parents[2] / folder) for folder in ("bench/support", "tests/support"))
 from subprocesses import cpu_s

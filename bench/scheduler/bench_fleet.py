@@ -26,9 +26,9 @@ from scheduler_server import MODELS, states
 
 from roost.client.transport.channels import connect
 from roost.cluster.worker_state import CacheCounters, WorkerState
-from roost.service.codec.workers import state_to_wire
-from roost.service.process.lifecycle import freeze_after_start, raise_open_file_limit
-from roost.service.rpc.h2.client.channel import open_native_channel
+from roost.infra.codec.workers import state_to_wire
+from roost.infra.process.lifecycle import freeze_after_start, raise_open_file_limit
+from roost.infra.rpc.h2.client.channel import open_native_channel
 from roost.v1.coordinator_pb2 import ConnectRequest
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
 from roost.v1.messages_pb2 import CACHE_RESULT_HIT, ScheduleRequest

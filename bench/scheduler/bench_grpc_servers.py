@@ -33,7 +33,7 @@ from rich.console import Console
 from rich.table import Table
 from scheduler_server import ECHO, MODELS, states
 
-from roost.service.codec.workers import state_to_wire
+from roost.infra.codec.workers import state_to_wire
 from roost.v1.coordinator_pb2 import ReportLoadRequest
 from roost.v1.scheduler_pb2 import ScheduleRequest, ScheduleStreamRequest
 from roost.v1.worker_pb2 import ForwardResponse, HttpChunk

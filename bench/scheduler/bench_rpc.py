@@ -22,8 +22,8 @@ from rich.console import Console
 from rich.table import Table
 from scheduler_server import ECHO, MODELS, add_options, server
 
-from roost.service.process.lifecycle import freeze_after_start
-from roost.service.rpc.channels import open_channel
+from roost.infra.process.lifecycle import freeze_after_start
+from roost.infra.rpc.channels import open_channel
 from roost.v1.scheduler_pb2 import ScheduleRequest as Request
 from roost.v1.scheduler_pb2 import ScheduleResponse as Response
 from roost.v1.scheduler_pb2 import ScheduleStreamRequest as StreamRequest

@@ -23,12 +23,12 @@ from rich.table import Table
 from scheduler_server import AuthMode, add_options, server
 
 from roost.cli.certificates import CertificateSubject, make_authority, sign
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
-from roost.service.files import write_file
-from roost.service.process.lifecycle import freeze_after_start
-from roost.service.rpc.channels import open_channel
-from roost.service.tls import TlsFiles
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
+from roost.infra.files import write_file
+from roost.infra.process.lifecycle import freeze_after_start
+from roost.infra.rpc.channels import open_channel
+from roost.infra.tls import TlsFiles
 
 SECRET: Final = 0o600
 TRUST_DOMAIN: Final = "roost"

@@ -42,6 +42,16 @@ from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.servicer import CoordinatorServicer
 from roost.coordinator.worker_events import WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
+from roost.infra.auth.guard import AccessConfig
+from roost.infra.process.lifecycle import freeze_after_start, set_mmap_threshold
+from roost.infra.rpc.eager import eager
+from roost.infra.rpc.listeners import DEFAULT_FRONT, Front
+from roost.infra.rpc.server import ServiceBinding, rpc_server
+from roost.infra.rpc.streams import StopSignal
+from roost.infra.telemetry.exposition import MetricsEndpoint, serve_metrics
+from roost.infra.telemetry.logs import configure, get_logger
+from roost.infra.telemetry.metrics import GrpcMetrics
+from roost.infra.tls import TlsFiles
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.explain.records import DecisionRecords
@@ -51,16 +61,6 @@ from roost.scheduler_driver.console_source import SchedulerConsoleSource
 from roost.scheduler_driver.servicer import SchedulerApi, SchedulerServicer
 from roost.scheduler_driver.shell import DeciderShell
 from roost.scheduler_driver.sidecars import Sidecars
-from roost.service.auth.guard import AccessConfig
-from roost.service.process.lifecycle import freeze_after_start, set_mmap_threshold
-from roost.service.rpc.eager import eager
-from roost.service.rpc.listeners import DEFAULT_FRONT, Front
-from roost.service.rpc.server import ServiceBinding, rpc_server
-from roost.service.rpc.streams import StopSignal
-from roost.service.telemetry.exposition import MetricsEndpoint, serve_metrics
-from roost.service.telemetry.logs import configure, get_logger
-from roost.service.telemetry.metrics import GrpcMetrics
-from roost.service.tls import TlsFiles
 from roost.v1 import scheduler_pb2, worker_pb2
 from roost.v1.coordinator_pb2_grpc import add_CoordinatorServicer_to_server
 from roost.v1.scheduler_pb2 import ScheduleRequest as Request

@@ -23,7 +23,7 @@ import httpx
 import psutil
 
 from roost.cluster.models.builtin_models import builtin_catalogue
-from roost.service.gguf.header import read_header
+from roost.infra.gguf.header import read_header
 from roost.worker.gpu.devices import CONTEXT_SHARE, MARGIN_SHARE
 from roost.worker.model_files.store.model_store import ModelStore
 

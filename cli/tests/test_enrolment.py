@@ -39,10 +39,10 @@ from roost.client.transport.channels import ChannelCache
 from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
 from roost.gateway.settings import GatewaySettings
-from roost.service.auth.revocations import PeerCertificate, RevokedCertificates
-from roost.service.auth.roles import Role
-from roost.service.rpc.channels import open_channel
-from roost.service.rpc.server_tls import server_context
+from roost.infra.auth.revocations import PeerCertificate, RevokedCertificates
+from roost.infra.auth.roles import Role
+from roost.infra.rpc.channels import open_channel
+from roost.infra.rpc.server_tls import server_context
 
 ROOT = Path(__file__).parents[2]
 DAY_S = 86400

@@ -27,7 +27,7 @@ from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, 
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
 from roost.cluster.errors import CommandFailed, InvalidField, NoWorkers, RoostError, UnknownModel, UnknownRequest
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
-from roost.service.errors import RemoteError
+from roost.infra.errors import RemoteError
 
 
 def test_the_example_is_a_model_that_really_generates() -> None:

@@ -18,10 +18,10 @@ from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.distribution import overlay
 from roost.coordinator.admin import validation
 from roost.coordinator.admin.stored import Stored
+from roost.infra.auth.tenants import parse_limits
+from roost.infra.times import parse_time
 from roost.lab.capacity.changes import parse_change, workers_with
 from roost.lab.capacity.history import History, Outcome
-from roost.service.auth.tenants import parse_limits
-from roost.service.times import parse_time
 from roost.sim.workers.worker import SimWorkerConfig
 from roost.worker.core.worker_core import Capacity
 

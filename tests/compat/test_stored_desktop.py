@@ -26,8 +26,8 @@ from roost.client import RoostClient
 from roost.cluster.models.toml_entries import read_model
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.models.saved_routes import SavedRoutes
+from roost.infra.catalogue_file import read_catalogue
 from roost.scheduler.recording.reader import RecordingReader
-from roost.service.catalogue_file import read_catalogue
 from roost.v1 import records_pb2
 from roost.worker.conversations.archive import ConversationArchive
 from roost.worker.engines.gguf.cpu_features import cpu_fingerprint

@@ -12,12 +12,12 @@ from local_cluster import clean_environment
 
 from roost.cli.recordings import replay_file
 from roost.gossip.keys import read_key_file
+from roost.infra.auth.callers import caller_from_certificate, certificate_names
+from roost.infra.auth.tenants import read_tenants
+from roost.infra.auth.tokens import KnownTokens
+from roost.infra.catalogue_file import read_catalogue
+from roost.infra.tls import TlsFiles, read_validated
 from roost.scheduler.recording.reader import RecordingReader
-from roost.service.auth.callers import caller_from_certificate, certificate_names
-from roost.service.auth.tenants import read_tenants
-from roost.service.auth.tokens import KnownTokens
-from roost.service.catalogue_file import read_catalogue
-from roost.service.tls import TlsFiles, read_validated
 from roost.sim.traces import read_trace
 
 NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME: the fixtures outlive their certificates

@@ -11,9 +11,9 @@ from stored_releases import with_new_keys
 
 from roost.cli.enrolment.state import FirstMachineConfig, JoinedMachineConfig, StateFolder
 from roost.gossip.keys import read_key_file
-from roost.service.auth.tokens import KnownTokens
-from roost.service.catalogue_file import read_catalogue
-from roost.service.tls import TlsFiles, read_validated
+from roost.infra.auth.tokens import KnownTokens
+from roost.infra.catalogue_file import read_catalogue
+from roost.infra.tls import TlsFiles, read_validated
 from roost.worker.control.model_sizes import _read as read_measurement
 
 

@@ -25,9 +25,9 @@ from unique_ports import free_gateway_port, free_port
 from roost.cli.enrolment.state import FirstMachineConfig, JoinedMachineConfig, StateFolder
 from roost.client import RoostClient
 from roost.cluster.errors import RoostError
+from roost.infra.auth.tokens import KnownTokens
+from roost.infra.tls import TlsFiles, read_validated
 from roost.scheduler.recording.reader import RecordingReader
-from roost.service.auth.tokens import KnownTokens
-from roost.service.tls import TlsFiles, read_validated
 from roost.sim.traces import read_prefix_trace
 from roost.v1 import records_pb2
 from roost.worker.conversations.archive import ConversationArchive

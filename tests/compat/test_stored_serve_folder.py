@@ -20,9 +20,9 @@ from roost.cli.local.state_database import remembered_database
 from roost.cluster.lineage import Lineage
 from roost.cluster.models.toml_entries import read_model
 from roost.coordinator.admin.last_database import read_last
+from roost.infra.auth.tenants import read_tenants
+from roost.infra.catalogue_file import read_catalogue
 from roost.scheduler.recording.reader import RecordingReader
-from roost.service.auth.tenants import read_tenants
-from roost.service.catalogue_file import read_catalogue
 from roost.v1 import admin_pb2, admin_pb2_grpc, records_pb2, scheduler_pb2, scheduler_pb2_grpc
 from roost.worker.model_files.download.hub_names import HubNames
 

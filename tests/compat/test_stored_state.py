@@ -18,8 +18,8 @@ from stored_releases import FIXTURES, assert_same, private_copy, read_database
 from roost.cluster.errors import QuotaExceeded
 from roost.cluster.lineage import Lineage
 from roost.gateway.records.recorder import RequestRecorder
-from roost.service.auth.api_keys import KeyRing
-from roost.service.catalogue_file import read_catalogue
+from roost.infra.auth.api_keys import KeyRing
+from roost.infra.catalogue_file import read_catalogue
 from roost.sim.traces import read_trace
 from roost.v1 import admin_pb2, admin_pb2_grpc, records_pb2, worker_pb2
 from roost.worker.model_files.store.model_store import prepare_models

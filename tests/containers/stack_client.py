@@ -15,7 +15,7 @@ from hang_timeout import HANG_TIMEOUT_S
 
 from roost.client import CallTimedOut, ClusterUnreachable, RoostClient
 from roost.cluster.errors import UnknownModel
-from roost.service.tls import TlsFiles
+from roost.infra.tls import TlsFiles
 from tests.containers.stack import BUILD_DEADLINE_S, WORKERS, WORKSPACE, Sample, Stack, eventually
 
 FIRST_MODEL = "smollm2-135m-instruct"  # the manual's; it shares its file with MODEL

@@ -14,7 +14,7 @@ from roost.cluster.prefix import MAX_KEEP_S
 from roost.gateway.peers.links import REJOIN_S
 from roost.gateway.peers.responses import HAND_OVER_S
 from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S
-from roost.service.catalogue_file import read_catalogue
+from roost.infra.catalogue_file import read_catalogue
 from roost.worker.settings import WorkerSettings
 from tests.containers.stack import COORDINATORS, GOSSIP, HYBRID, INIT, JOIN, REPLICATED, SECURE, WORKSPACE, Stack, StackSpec, succeed
 

@@ -18,7 +18,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.reach import NO_ADDRESS
-from roost.service.tls import TlsFiles
+from roost.infra.tls import TlsFiles
 from tests.containers.stack import (
     BUILD_DEADLINE_S,
     COMMAND_DEADLINE_S,

@@ -19,10 +19,10 @@ from unique_ports import free_port
 from roost.client.transport import worker_channels
 from roost.cluster.errors import NotAllowed
 from roost.gateway.text_client import TextClient
-from roost.service.errors import from_rpc_error
-from roost.service.rpc.channels import open_channel
-from roost.service.rpc.dial_out import PREFIX, dial
-from roost.service.rpc.server_tls import server_context
+from roost.infra.errors import from_rpc_error
+from roost.infra.rpc.channels import open_channel
+from roost.infra.rpc.dial_out import PREFIX, dial
+from roost.infra.rpc.server_tls import server_context
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc
 
 pytestmark = [pytest.mark.slow, NEEDS_OPENSSL]

@@ -16,14 +16,14 @@ from roost.cli import pod_certificates
 from roost.cluster.readiness import pool_of
 from roost.gateway.settings import GatewaySettings
 from roost.gossip.keys import read_key_file
-from roost.service.auth.callers import Caller, caller_from_certificate, certificate_names
-from roost.service.auth.roles import Role, roles_for
-from roost.service.auth.tenants import read_tenants
-from roost.service.catalogue_file import read_catalogue
-from roost.service.process.rollout import MARK
-from roost.service.rpc.h2.client.channel import client_context
-from roost.service.rpc.server_tls import server_context
-from roost.service.tls import TlsFiles
+from roost.infra.auth.callers import Caller, caller_from_certificate, certificate_names
+from roost.infra.auth.roles import Role, roles_for
+from roost.infra.auth.tenants import read_tenants
+from roost.infra.catalogue_file import read_catalogue
+from roost.infra.process.rollout import MARK
+from roost.infra.rpc.h2.client.channel import client_context
+from roost.infra.rpc.server_tls import server_context
+from roost.infra.tls import TlsFiles
 
 ABSENT = missing_programs("helm")
 RELEASED = Path(__file__).parents[1] / "compat/fixtures/b618f2f7/kubernetes"

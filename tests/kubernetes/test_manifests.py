@@ -19,7 +19,7 @@ from kube_cluster import missing_programs, render, run_offline
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
 from roost.gossip.settings import GossipSettings
-from roost.service.settings import ServiceSettings
+from roost.infra.settings import ServiceSettings
 from roost.worker.settings import WorkerSettings
 
 ROOT = Path(__file__).parents[2]

@@ -45,7 +45,7 @@ options = { profile = "8b-h100", tier = "pinned-memory-pcie4", time_scale = 1000
 LOAD_THROUGH_FIRST_SIDECAR = """
 import asyncio, pathlib, sys
 from roost.client import RoostClient
-from roost.service.tls import TlsFiles
+from roost.infra.tls import TlsFiles
 
 async def main():
     folder = pathlib.Path("/certificates")

@@ -27,7 +27,7 @@ from roost.coordinator.database.connection import Database
 from roost.coordinator.database.location import network_file_system, parse_location
 from roost.coordinator.database.schema import ENTRIES, TABLES
 from roost.coordinator.offline import OfflineAdmin
-from roost.service.process.startup import CannotStart
+from roost.infra.process.startup import CannotStart
 from roost.v1.records_pb2 import RecordBatch, RecordedRequest
 
 

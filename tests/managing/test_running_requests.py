@@ -11,8 +11,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from managed_cluster import managed_cluster
 
 from roost.api.v1 import inference_pb2, inference_pb2_grpc
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
 
 pytestmark = [pytest.mark.slow, NEEDS_OPENSSL]
 SLOW = {"engine": "simulated", "source": "published", "size": "10MB", "options": {"profile": "small-l40s"}}

@@ -17,7 +17,7 @@ from unique_ports import free_port
 
 from roost.client import RoostClient
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.service.rpc.channels import open_channel
+from roost.infra.rpc.channels import open_channel
 from roost.v1 import admin_pb2, admin_pb2_grpc
 
 pytestmark = [pytest.mark.slow, NEEDS_OPENSSL]

@@ -13,8 +13,8 @@ from secured_cluster import Cluster, clean_environment, run, wait_until
 from unique_ports import free_port
 
 from roost.cluster.readiness import READY_SERVICE
-from roost.service.health_call import check_health
-from roost.service.process.rollout import MARK
+from roost.infra.health_call import check_health
+from roost.infra.process.rollout import MARK
 
 pytestmark = pytest.mark.slow
 SERVER = Path(__file__).parents[1] / "support/stand_ins/chatty_server.py"

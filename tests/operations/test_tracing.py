@@ -18,7 +18,7 @@ from local_cluster import LocalCluster, State
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 from unique_ports import free_port
 
-from roost.service.telemetry.tracing import export_spans
+from roost.infra.telemetry.tracing import export_spans
 from roost.v1 import worker_pb2
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("traces")]

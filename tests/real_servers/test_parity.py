@@ -26,7 +26,7 @@ from tiny_encoders import write_tiny_bert
 from tiny_gguf import TINY_KINDS, write_tiny_gguf, write_tiny_hybrid_gguf
 
 from roost.cluster.model_spec import ModelSpec
-from roost.service.gguf.header import read_header
+from roost.infra.gguf.header import read_header
 from roost.worker.engines.llama_server.model import load_command
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("parity")]

@@ -31,7 +31,7 @@ UP_S = 300.0
 # Compiled code holds values to their annotations and lets no Python class inherit from it: that shows only where it runs.
 SERVED_COMPILED = (
     "cli/tests/subcommands/test_replay.py",
-    "libs/base/tests/service/rpc/test_listeners.py",
+    "libs/base/tests/infra/rpc/test_listeners.py",
     "libs/client/tests/test_client.py",
     "services/coordinator/tests/test_scheduling.py",
     "libs/client/tests/test_deadline_timer.py",

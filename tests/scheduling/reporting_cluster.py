@@ -16,12 +16,12 @@ from roost.gossip.core.remote_worker import RemoteWorker
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.state.cold_state import ColdState
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
+from roost.infra.codec.decisions import request_from_wire, request_to_wire
+from roost.infra.codec.report_deltas import ReportReader, delta_to_wire
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.inputs import Reported
 from roost.scheduler.recording.journal import Journal
-from roost.service.codec.decisions import request_from_wire, request_to_wire
-from roost.service.codec.report_deltas import ReportReader, delta_to_wire
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore
 

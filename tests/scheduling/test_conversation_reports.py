@@ -9,8 +9,8 @@ from steered_engine import catalogue_of
 from roost.cluster.conversations import MAX_GOSSIPED, MAX_REPORTED
 from roost.cluster.errors import InvalidField
 from roost.cluster.replica import Replica
-from roost.service.codec.report_deltas import ReportReader
-from roost.service.codec.workers import state_to_wire
+from roost.infra.codec.report_deltas import ReportReader
+from roost.infra.codec.workers import state_to_wire
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from tests.scheduling.reporting_cluster import Worker, text

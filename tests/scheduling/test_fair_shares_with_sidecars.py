@@ -14,7 +14,7 @@ from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.client import NoWorkerTookIt
 from roost.flow.stream_events import Accepted
 from roost.gateway.text_client import TextClient, Token
-from roost.service.rpc.channels import open_channel
+from roost.infra.rpc.channels import open_channel
 
 pytestmark = [pytest.mark.slow, NEEDS_OPENSSL]
 QUEUE = 6

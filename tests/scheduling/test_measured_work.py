@@ -10,8 +10,8 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.replica import Replica
 from roost.cluster.work import ModelWork, ServerSpeeds
 from roost.gossip.core.work_changes import has_work_changed, published_work
+from roost.infra.codec.workers import state_from_wire, state_to_wire
 from roost.scheduler.recording.state_json import state_from_json, state_to_json
-from roost.service.codec.workers import state_from_wire, state_to_wire
 from roost.worker.core.reporting.speeds import SpeedMeter
 from tests.scheduling.working_cluster import ANSWER_TOKENS, STEP_S, TOKEN_S, Worker, text
 

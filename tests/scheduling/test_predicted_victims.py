@@ -10,10 +10,10 @@ from roost.cluster.decision import PlacementRequest
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.view import ClusterView
+from roost.infra.codec.workers import state_from_wire, state_to_wire
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.inputs import Reported
-from roost.service.codec.workers import state_from_wire, state_to_wire
 from roost.worker.core.cache.residency import Close, StartLoad
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore

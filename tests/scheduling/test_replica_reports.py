@@ -15,9 +15,9 @@ from roost.gossip.core.records import records_of, replica_records
 from roost.gossip.core.remote_worker import RemoteWorker
 from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
+from roost.infra.codec.workers import state_from_wire, state_to_wire
 from roost.scheduler.load_targets import LoadRequest, load_targets
 from roost.scheduler.recording.state_json import state_from_json, state_to_json
-from roost.service.codec.workers import state_from_wire, state_to_wire
 
 MODEL = CatalogueModel("m", "command", 60, footprint=Footprint(1, 60, 0), can_replicate=True)
 

@@ -38,10 +38,10 @@ from roost.gossip.core.remote_worker import RemoteWorker
 from roost.gossip.protocol.state.cold_state import MAX_COLD_VALUE_BYTES
 from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
+from roost.infra.codec.report_deltas import ReportReader, delta_to_wire
+from roost.infra.codec.workers import state_from_wire, state_to_wire
 from roost.scheduler.recording.catalogue_json import catalogue_from_json, catalogue_to_json
 from roost.scheduler.recording.state_json import state_from_json, state_to_json
-from roost.service.codec.report_deltas import ReportReader, delta_to_wire
-from roost.service.codec.workers import state_from_wire, state_to_wire
 
 FULL = WorkerState(
     "worker-1",

@@ -18,9 +18,9 @@ from roost.client import GenerationInterrupted
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.flow.stream_events import Resumed
 from roost.gateway.text_client import TextClient, Token
-from roost.service.auth.tokens import new_token
-from roost.service.config_reload import RELOAD_INTERVAL_S
-from roost.service.rpc.channels import open_channel
+from roost.infra.auth.tokens import new_token
+from roost.infra.config_reload import RELOAD_INTERVAL_S
+from roost.infra.rpc.channels import open_channel
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2, open_inference_pb2, open_inference_pb2_grpc, scheduler_pb2_grpc
 
 pytestmark = [pytest.mark.slow, NEEDS_OPENSSL, pytest.mark.xdist_group("access-control")]

@@ -18,9 +18,9 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import await_port, clean_environment
 from unique_ports import free_port
 
-from roost.service.errors import from_rpc_error
-from roost.service.rpc.channels import open_channel
-from roost.service.tls import TlsFiles
+from roost.infra.errors import from_rpc_error
+from roost.infra.rpc.channels import open_channel
+from roost.infra.tls import TlsFiles
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("security")]

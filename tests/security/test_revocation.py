@@ -33,16 +33,16 @@ from roost.flow.schedulers import SchedulerPool
 from roost.flow.stream_events import Resumed
 from roost.gateway.http.server import http_server
 from roost.gateway.text_client import TextClient
-from roost.service.auth import revocations
-from roost.service.auth.guard import AccessConfig
-from roost.service.auth.roles import Role
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
-from roost.service.rpc.h2.client.channel import open_native_channel
-from roost.service.rpc.server import rpc_server
-from roost.service.telemetry.exposition import MetricsEndpoint, serve_metrics
-from roost.service.telemetry.metrics import GrpcMetrics
-from roost.service.tls import TlsFiles
+from roost.infra.auth import revocations
+from roost.infra.auth.guard import AccessConfig
+from roost.infra.auth.roles import Role
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import open_channel
+from roost.infra.rpc.h2.client.channel import open_native_channel
+from roost.infra.rpc.server import rpc_server
+from roost.infra.telemetry.exposition import MetricsEndpoint, serve_metrics
+from roost.infra.telemetry.metrics import GrpcMetrics
+from roost.infra.tls import TlsFiles
 
 SERVER = CertificateSubject(Role.WORKER, "gpu-1", ("127.0.0.1",))
 ADA, GRACE = CertificateSubject(Role.OPERATOR, "ada"), CertificateSubject(Role.OPERATOR, "grace")

@@ -21,7 +21,7 @@ from unique_ports import free_port
 
 from roost.flow.stream_events import Resumed
 from roost.gateway.text_client import TextClient, Token
-from roost.service.tls import TlsFiles, channel_credentials
+from roost.infra.tls import TlsFiles, channel_credentials
 
 pytestmark = pytest.mark.slow
 MODELS = """

@@ -10,8 +10,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from secured_cluster import Cluster, wait_until, write_private
 from unique_ports import free_port
 
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
 
 pytestmark = [pytest.mark.slow, NEEDS_OPENSSL]
 COMPLETION = {"model": "small", "prompt": "Hello", "max_tokens": 2}

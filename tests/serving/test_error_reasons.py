@@ -11,7 +11,7 @@ from managed_cluster import SIMULATED, managed_cluster
 from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.client import Client, RoostClient
 from roost.cluster.errors import ContextExceeded, NoWorkers
-from roost.service.errors import DETAILS_KEY
+from roost.infra.errors import DETAILS_KEY
 from roost.v1 import open_inference_pb2, open_inference_pb2_grpc
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("error reasons")]

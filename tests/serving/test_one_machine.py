@@ -31,7 +31,7 @@ from roost.cluster.models.tiers import StorageTier
 from roost.coordinator.admin import pulls
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
-from roost.service.process.lifecycle import reloading
+from roost.infra.process.lifecycle import reloading
 from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("one-machine")]

@@ -7,7 +7,7 @@ from unique_ports import free_port
 
 from roost.client.gossip import GossipClient
 from roost.gateway.text_client import TextClient
-from roost.service.peer_network import VARIABLE
+from roost.infra.peer_network import VARIABLE
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 MODELS = """

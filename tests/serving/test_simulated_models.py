@@ -12,7 +12,7 @@ from unique_ports import free_ports
 
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, WorkerState
-from roost.service.catalogue_file import read_catalogue
+from roost.infra.catalogue_file import read_catalogue
 
 
 def roost(*words):

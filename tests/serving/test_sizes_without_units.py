@@ -12,9 +12,9 @@ from unique_ports import free_port
 from roost.cluster.sizes import missing_unit
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
-from roost.service.catalogue_file import read_catalogue
-from roost.service.process.startup import CannotStart
-from roost.service.settings import BadSettings, parse_settings
+from roost.infra.catalogue_file import read_catalogue
+from roost.infra.process.startup import CannotStart
+from roost.infra.settings import BadSettings, parse_settings
 from roost.worker.settings import WorkerSettings
 
 SERVER = '[models.mine]\nsource = "http://127.0.0.1:{port}/v1#mine"\nsize = {size}\n'

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from roost.service.tls import TlsFiles
+from roost.infra.tls import TlsFiles
 
 NEEDS_OPENSSL = pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl makes the certificates of these tests")
 

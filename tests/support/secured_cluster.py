@@ -13,9 +13,9 @@ from local_cluster import clean_environment
 from prometheus_client.parser import text_string_to_metric_families
 from unique_ports import free_port
 
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
-from roost.service.tls import TlsFiles
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
+from roost.infra.tls import TlsFiles
 
 MODELS = """
 [models.small]

@@ -9,7 +9,7 @@ import pytest
 from roost.cli.local.process_specs import WORKER_MODULE, ClusterOptions, Mode, ProcessSpec, cluster_processes
 from roost.cli.local.processes import keeping_s
 from roost.cluster.errors import InvalidField
-from roost.service.process.addresses import reachable_host
+from roost.infra.process.addresses import reachable_host
 from roost.worker.conversations.store import save_limit_s
 
 OPTIONS = ClusterOptions(workers=2, host="127.0.0.1", coordinator_port=9000, base_worker_port=8000, metrics_port=9100)

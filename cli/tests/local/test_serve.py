@@ -24,7 +24,7 @@ from unique_ports import free_gateway_port, free_ports
 
 from roost.cli.local.serve_settings import ServeOptions, serve_settings
 from roost.cli.subcommands.serve import serve
-from roost.service.process.memory_limit import machine_memory_bytes
+from roost.infra.process.memory_limit import machine_memory_bytes
 from roost.worker.model_files.store.validation import MIN_HOLE_BYTES
 
 SLOW_MODEL = '[models.slow]\nengine = "simulated"\nsource = "published"\nsize = "10MB"\noptions = { profile = "small-l40s" }\n'

@@ -7,7 +7,7 @@ import pytest
 
 from roost.cli.local.process_specs import ClusterOptions, Mode, cluster_processes
 from roost.cluster.errors import InvalidField
-from roost.service.catalogue_file import read_catalogue
+from roost.infra.catalogue_file import read_catalogue
 
 URL = "http://127.0.0.1:1"
 

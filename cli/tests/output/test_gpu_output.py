@@ -15,7 +15,7 @@ from roost.cli.top.view_state import ENTER, ViewState
 from roost.client.codec import cluster_state_from_wire
 from roost.client.explain import explained_from_wire
 from roost.cluster.worker_state import GpuSource, WorkerState
-from roost.service.codec.workers import state_to_wire
+from roost.infra.codec.workers import state_to_wire
 from roost.v1 import messages_pb2, scheduler_pb2
 
 BUSY_CPU = WorkerState("cpu-1", gpu_utilization=1.0, gpu_source=GpuSource.BUSY_SLOTS, busy_slots=1)

@@ -16,8 +16,8 @@ from roost.client import StorageTier, StoredModel
 from roost.client.codec import cluster_state_from_wire
 from roost.client.explain import explained_from_wire
 from roost.cluster.worker_state import WorkerState
-from roost.service.codec.catalogue import catalogue_model_to_wire
-from roost.service.codec.workers import state_to_wire
+from roost.infra.codec.catalogue import catalogue_model_to_wire
+from roost.infra.codec.workers import state_to_wire
 from roost.v1 import scheduler_pb2
 
 WORKER = tiered_worker("w1")

@@ -37,10 +37,10 @@ from roost.cli.doctor.probes import check_reachability, fetch_fingerprints, fetc
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
 from roost.cluster.memory.pools import HOST, MemoryPool
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
-from roost.service.auth.roles import Role
-from roost.service.rpc.server import rpc_server
-from roost.service.telemetry.metrics import GrpcMetrics
-from roost.service.version import installed_version
+from roost.infra.auth.roles import Role
+from roost.infra.rpc.server import rpc_server
+from roost.infra.telemetry.metrics import GrpcMetrics
+from roost.infra.version import installed_version
 
 NOW = 1_800_000_000.0
 GB = 1_000_000_000

@@ -16,7 +16,7 @@ from table_checks import assert_command_whole
 from roost.cluster.catalogue import parse_catalogue
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
-from roost.service.config.follower import HEADER
+from roost.infra.config.follower import HEADER
 from roost.v1 import admin_pb2
 from roost.worker.model_files.store.model_store import ModelStore
 

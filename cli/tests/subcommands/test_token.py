@@ -2,8 +2,8 @@
 
 import pytest
 
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import KnownTokens, line_for, new_token
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import KnownTokens, line_for, new_token
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 from client_peers import StandInCluster
 
-from roost.service.rpc.h2.client.channel import open_native_channel
+from roost.infra.rpc.h2.client.channel import open_native_channel
 
 
 @pytest.fixture(params=[None, open_native_channel], ids=["grpc", "native"])

@@ -3,7 +3,7 @@
 import asyncio
 
 from roost.client.codec import ModelListDecoder
-from roost.service.process.slices import SLICE_ITEMS
+from roost.infra.process.slices import SLICE_ITEMS
 from roost.v1 import messages_pb2, scheduler_pb2
 
 

@@ -13,7 +13,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from pydantic import ValidationError
 
 from roost.coordinator.settings import CoordinatorSettings
-from roost.service.telemetry.logs import flush
+from roost.infra.telemetry.logs import flush
 
 
 @contextmanager

@@ -22,15 +22,15 @@ from roost.cluster.memory.pools import Footprint
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.console.pages import console
+from roost.infra.auth.guard import AccessConfig
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
+from roost.infra.telemetry.exposition import MetricsEndpoint, serve_metrics
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.inputs import Reported, StreamLost
 from roost.scheduler_driver.console_source import SchedulerConsoleSource
 from roost.scheduler_driver.shell import DeciderShell
-from roost.service.auth.guard import AccessConfig
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
-from roost.service.telemetry.exposition import MetricsEndpoint, serve_metrics
 from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2
 
 MODELS = ("llama-3.1-8b", "gemma-3-27b", "mistral-small", "qwen3-14b")

@@ -10,7 +10,7 @@ from api_server import ApiServerStandIn, account_in, serving
 
 from roost.coordinator.lease.kubernetes import LEASE_S, ApiServer, LeaseElection, in_cluster_api_server
 from roost.coordinator.lease.leadership import Leadership
-from roost.service.process.startup import CannotStart
+from roost.infra.process.startup import CannotStart
 
 
 class Clock:

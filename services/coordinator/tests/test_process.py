@@ -15,7 +15,7 @@ import pytest
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.coordinator.settings import CoordinatorSettings
-from roost.service.settings import BadSettings, parse_settings
+from roost.infra.settings import BadSettings, parse_settings
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2, scheduler_pb2, scheduler_pb2_grpc
 
 FREE = ("--port", "0", "--metrics-port", "0")

@@ -14,10 +14,10 @@ from roost.gateway.records.meter import Meter
 from roost.gateway.requests.admission import OpenRequests
 from roost.gateway.requests.request import GatewayLimits, GatewayRequest
 from roost.gateway.router.messages import Forward, Scheduled
+from roost.infra.auth.api_keys import KeyRing
+from roost.infra.auth.callers import Caller, Role, caller
+from roost.infra.auth.tenants import Tenants
 from roost.relay.routes import HttpChunk
-from roost.service.auth.api_keys import KeyRing
-from roost.service.auth.callers import Caller, Role, caller
-from roost.service.auth.tenants import Tenants
 from roost.v1 import scheduler_pb2
 
 SCHEDULED = Scheduled(decision_from_wire(scheduler_pb2.ScheduleResponse(action=scheduler_pb2.ACTION_SERVE)), 1, "")

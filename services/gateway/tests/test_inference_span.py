@@ -8,8 +8,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from roost.gateway.requests.inference_span import begin_inference_span
+from roost.infra.telemetry.tracing import Spans
 from roost.relay.routes import HttpChunk
-from roost.service.telemetry.tracing import Spans
 
 MISLEADING = '{"finish_reason": "none", "completion_tokens": 999, "output_tokens": 999}'
 OPENAI = {"usage": {"prompt_tokens": 12, "completion_tokens": 345}, "choices": [{"text": MISLEADING, "finish_reason": "stop"}]}

@@ -19,9 +19,9 @@ from roost.flow.stream_events import Accepted
 from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.requests.request import GatewayLimits, GatewayRequest
 from roost.gateway.router.messages import Forward, Scheduled
+from roost.infra.auth.api_keys import KeyRing
+from roost.infra.auth.callers import caller
 from roost.relay.routes import HttpChunk
-from roost.service.auth.api_keys import KeyRing
-from roost.service.auth.callers import caller
 from roost.v1 import scheduler_pb2
 
 OPEN, SECRET = CatalogueModel("open", "openai", 0, False, 0, aliases=("talk",)), CatalogueModel("secret", "openai", 0, False, 0)

@@ -16,8 +16,8 @@ from structlog.testing import capture_logs
 from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.gateway.app import gateway
 from roost.gateway.settings import GatewaySettings
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
 from roost.v1 import open_inference_pb2, open_inference_pb2_grpc
 
 HANG_LIMIT_S = 60  # reached only by a request that never ends

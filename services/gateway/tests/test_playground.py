@@ -14,8 +14,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from structlog.testing import capture_logs
 
 from roost.console.playground import MAX_BODY_BYTES, MAX_RESPONSE_BYTES, MAX_RUNNING, MAX_TOKENS
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
 
 PROMPT = {"model": "tiny", "prompt": "Hi", "max_tokens": 8}
 JSON = {"content-type": "application/json"}

@@ -14,8 +14,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from unique_ports import free_gateway_port, free_ports
 
 from roost.console.playground import MAX_BODY_BYTES
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
 
 pytestmark = [pytest.mark.slow, *IN_BROWSER]
 

@@ -4,8 +4,8 @@ import pytest
 
 from roost.cluster.errors import QuotaExceeded
 from roost.gateway.records.quotas import TokenTotals
-from roost.service.auth.api_keys import read_key
-from roost.service.times import parse_time
+from roost.infra.auth.api_keys import read_key
+from roost.infra.times import parse_time
 from roost.v1.records_pb2 import RecordedRequest
 
 NOW = parse_time("2031-12-30T23:00", "now")

@@ -17,7 +17,7 @@ from roost.gateway import settings
 from roost.gateway.forwarding.failover import RequestSummary
 from roost.gateway.requests.request import ServedRequest
 from roost.gateway.text_client import Token
-from roost.service.rpc.channels import open_channel
+from roost.infra.rpc.channels import open_channel
 
 PROMPT = "x" * 1_000_000
 

@@ -21,10 +21,10 @@ from roost.gateway.peers.response_store import BODY, CONVERSATION, ITEM, Respons
 from roost.gateway.peers.responses import HolderUnreachable, SharedResponses
 from roost.gossip.app import sidecar
 from roost.gossip.settings import GossipSettings
-from roost.service.auth.roles import Role
-from roost.service.auth.tenants import Tenants
-from roost.service.auth.tokens import line_for, new_token
-from roost.service.tls import TlsFiles
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tenants import Tenants
+from roost.infra.auth.tokens import line_for, new_token
+from roost.infra.tls import TlsFiles
 from roost.v1.gateway_hub_pb2 import PeerQuery
 
 STORED = StoredResponse(b"body", b"conversation", {"i": b"item"})

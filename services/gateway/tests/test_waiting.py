@@ -13,7 +13,7 @@ from roost.flow.stream_events import Phase, Progress
 from roost.gateway.errors import translate_errors
 from roost.gateway.requests.request import GatewayLimits, GatewayRequest
 from roost.gateway.router.messages import Forward
-from roost.service.errors import RemoteError
+from roost.infra.errors import RemoteError
 
 WAITING, WORKER_LOST = Progress(Phase.QUEUED), Pause(0.1, None)
 NO_WORKERS, NO_SCHEDULER = Pause(0.1, NoWorkers("none is up")), Pause(0.1, ClusterUnreachable([]))

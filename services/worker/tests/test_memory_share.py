@@ -6,9 +6,9 @@ import pytest
 
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import ModelSpec
-from roost.service.process import memory_limit
-from roost.service.process.deployment import Deployment
-from roost.service.settings import BadSettings, parse_settings
+from roost.infra.process import memory_limit
+from roost.infra.process.deployment import Deployment
+from roost.infra.settings import BadSettings, parse_settings
 from roost.worker import shared_budget
 from roost.worker.recipes.memory_remedy import RamSetup, memory_remedy
 from roost.worker.settings import WorkerSettings

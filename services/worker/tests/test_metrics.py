@@ -9,7 +9,7 @@ from tier_reports import tiered_worker
 
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, ModelStatus, WorkerState
-from roost.service.telemetry.metrics import MAX_LABELS
+from roost.infra.telemetry.metrics import MAX_LABELS
 from roost.worker.core.cache.residency import Lease, Residency
 from roost.worker.core.effects import Grant
 from roost.worker.core.jobs import Job

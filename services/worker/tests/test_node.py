@@ -19,7 +19,7 @@ from tiny_coordinator import TinyCoordinator, listening
 
 from roost.cluster.errors import InvalidField, ModelTooLarge, RoostError, UnknownModel, WorkerUnreachable
 from roost.cluster.worker_state import CacheResult
-from roost.service.errors import RemoteError
+from roost.infra.errors import RemoteError
 from roost.v1 import worker_pb2_grpc
 from roost.worker import Action, NodeCannotStart, WorkerNode
 

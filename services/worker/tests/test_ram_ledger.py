@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, closing
 import pytest
 from server_worker import complete, eventually, ready, stand_in, worker_with
 
-from roost.service.process.startup import CannotStart
+from roost.infra.process.startup import CannotStart
 from roost.worker.core.cache.ram_division import HeldModel, RamClaims, Use, WaitingLoad
 from roost.worker.hosting.ram_ledger import VERSION, RamLedger
 

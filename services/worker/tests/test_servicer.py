@@ -15,7 +15,7 @@ from worker_world import BESIDE, responses_of, serving, settings_for
 
 from roost.cluster.errors import NoCapacity
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
-from roost.service.errors import from_rpc_error
+from roost.infra.errors import from_rpc_error
 from roost.v1 import messages_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.app import RunningWorker
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from roost.service.process.memory_limit import machine_memory_bytes, model_memory_bytes
-from roost.service.settings import BadSettings, command_line, parse_settings, settings_table
+from roost.infra.process.memory_limit import machine_memory_bytes, model_memory_bytes
+from roost.infra.settings import BadSettings, command_line, parse_settings, settings_table
 from roost.worker.settings import WorkerSettings
 
 

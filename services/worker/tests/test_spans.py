@@ -8,7 +8,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from roost.cluster.worker_state import CacheResult
-from roost.service.telemetry.tracing import Spans
+from roost.infra.telemetry.tracing import Spans
 from roost.worker.engines.interface import FinishReason
 from roost.worker.requests.generation import CompletedEvent
 from roost.worker.requests.progress import RequestProgress

@@ -10,7 +10,7 @@ import httpx
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.api.v1 import inference_pb2, inference_pb2_grpc
-from roost.service.errors import from_rpc_error
+from roost.infra.errors import from_rpc_error
 
 CHAT_APIS = ("chat", "anthropic", "responses", "ollama", "grpc")
 UNREACHABLE = "unreachable"

@@ -8,8 +8,8 @@ from functools import partial, partialmethod
 
 import grpc
 
-from roost.service.rpc.channels import RETRIES
-from roost.service.rpc.h2.client.channel import NativeChannel
+from roost.infra.rpc.channels import RETRIES
+from roost.infra.rpc.h2.client.channel import NativeChannel
 
 READY, CONNECTING = grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.CONNECTING
 

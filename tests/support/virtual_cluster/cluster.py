@@ -11,7 +11,7 @@ from roost.gateway.app import gateway
 from roost.gateway.settings import GatewaySettings
 from roost.gossip.app import sidecar
 from roost.gossip.settings import GossipSettings
-from roost.service.process.lifecycle import reloading
+from roost.infra.process.lifecycle import reloading
 from roost.worker.app import worker
 from roost.worker.settings import WorkerSettings
 from virtual_cluster.loop import Process, clock

@@ -56,7 +56,7 @@ def _replace_randomness():
 
 
 def _replace_io(apps):
-    from roost.service.rpc.first_bytes import ConnectionSorter
+    from roost.infra.rpc.first_bytes import ConnectionSorter
     from roost.worker.engines.process.child_process import ChildProcess
     from virtual_cluster.channels import Channel
     from virtual_cluster.llama import LlamaProcess

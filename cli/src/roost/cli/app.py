@@ -12,9 +12,9 @@ from roost.cli.exits import exit_codes_help
 from roost.cli.root_help import RootGroup
 from roost.cli.runner import print_stderr, run_with_io_errors
 from roost.cli.version import version_line
-from roost.service.environment import COMMON_PREFIX, strip_quotes
-from roost.service.process.compose_environment import adapt_to_compose
-from roost.service.process.early_signals import freeze_and_enable_gc
+from roost.infra.environment import COMMON_PREFIX, strip_quotes
+from roost.infra.process.compose_environment import adapt_to_compose
+from roost.infra.process.early_signals import freeze_and_enable_gc
 
 SUBCOMMAND_GROUP = "roost.verbs"  # entry-point group: maps a subcommand's name to the function that registers its module's subcommands
 

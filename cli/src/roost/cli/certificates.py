@@ -18,10 +18,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 lazy from filelock import lock_descriptor
 
 from roost.cluster.errors import InvalidField
-from roost.service.auth.revocations import Cutoffs, cutoffs_text, merged, read_cutoffs, revocations_file
-from roost.service.auth.roles import Role
-from roost.service.files import PRIVATE_FOLDER, SHARED, make_folder, replace_file
-from roost.service.process.startup import CannotStart
+from roost.infra.auth.revocations import Cutoffs, cutoffs_text, merged, read_cutoffs, revocations_file
+from roost.infra.auth.roles import Role
+from roost.infra.files import PRIVATE_FOLDER, SHARED, make_folder, replace_file
+from roost.infra.process.startup import CannotStart
 
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3650

@@ -3,7 +3,7 @@
 import signal
 import sys
 
-from roost.service.process.early_signals import disable_gc_for_imports
+from roost.infra.process.early_signals import disable_gc_for_imports
 lazy from roost.cli.app import main as run  # needs the optional dependencies
 lazy from roost.cli.extras import missing_extra, missing_extras_message  # import only after SIGINT is set up
 lazy from roost.cli.version import version_line

@@ -12,10 +12,10 @@ from roost.client.client import RoostClient
 from roost.client.gossip import GossipClient
 from roost.cluster.errors import InvalidField
 from roost.flow.schedulers import DEFAULT_SIDECAR
-from roost.service.auth.roles import Role
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
-from roost.service.tls import TlsFiles, channel_credentials
+from roost.infra.auth.roles import Role
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import open_channel
+from roost.infra.tls import TlsFiles, channel_credentials
 lazy from roost.cli.certificates import has_role  # it would slow every command's start
 lazy from roost.gateway.text_client import TextClient
 

@@ -13,7 +13,7 @@ from typing import Final
 from roost.cli.extras import missing_extra
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.size_text import format_size
-from roost.service.gguf.header import BadGguf, read_shape
+from roost.infra.gguf.header import BadGguf, read_shape
 from roost.worker.engines.server_flags import has_flag
 lazy from roost.worker.model_files.download.hub_models import has_family, read_local  # needs the worker's extra
 lazy from roost.worker.model_files.store.validation import why_file_unsupported

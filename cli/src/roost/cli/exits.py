@@ -20,7 +20,7 @@ from roost.cluster.errors import (
     UnknownWorker,
     WorkerDraining,
 )
-from roost.service.errors import RemoteError
+from roost.infra.errors import RemoteError
 
 
 class ExitCode(enum.IntEnum):

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from roost.service.process.deployment import is_in_image
+from roost.infra.process.deployment import is_in_image
 lazy from roost.cli.installation import this_installation  # would slow down every start
 
 _CONTAINERS: Final = {"worker-1": {"worker", "llamacpp"}, "coordinator": {"coordinator"}}  # and their extras

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from roost.cli.certificates import SECRET_MODE, CertificateAuthority, CertificateSubject, certificate_pem, key_pem, load_authority, new_key
 from roost.cluster.errors import InvalidField
-from roost.service.auth.roles import Role
-from roost.service.files import SHARED, write_file
+from roost.infra.auth.roles import Role
+from roost.infra.files import SHARED, write_file
 
 
 def write_certificate(folder: Path, authority: CertificateAuthority, trust_domain: str, holder: CertificateSubject) -> None:

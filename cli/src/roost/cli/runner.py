@@ -19,8 +19,8 @@ from roost.cli.extras import missing_extra, missing_extras_message
 from roost.client.errors import ClusterUnreachable, GenerationInterrupted
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.names import printable
-from roost.service.errors import RemoteError, retry_after_s
-from roost.service.process.standard_streams import reopen_closed_streams
+from roost.infra.errors import RemoteError, retry_after_s
+from roost.infra.process.standard_streams import reopen_closed_streams
 
 Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 

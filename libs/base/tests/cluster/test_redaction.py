@@ -51,10 +51,10 @@ def test_no_error_holds_a_secret():
 def test_no_log_holds_a_secret(tmp_path):
     program = f"""
         import logging, pathlib
-        from roost.service.auth.audit import Audit
-        from roost.service.auth.callers import Caller
-        from roost.service.auth.roles import Role
-        from roost.service.telemetry import logs
+        from roost.infra.auth.audit import Audit
+        from roost.infra.auth.callers import Caller
+        from roost.infra.auth.roles import Role
+        from roost.infra.telemetry import logs
         from roost.v1.admin_pb2 import ConfigEntry
 
         for log_format in ("json", "console"):

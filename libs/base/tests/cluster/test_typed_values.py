@@ -12,11 +12,11 @@ from roost.cluster.config_entries import parse_settings
 from roost.cluster.errors import InvalidField
 from roost.cluster.quantities import DAY_S, parse_count, parse_duration, parse_number
 from roost.cluster.sizes import parse_size
-from roost.service import settings
-from roost.service.auth.api_keys import normalized_key, read_key
-from roost.service.auth.tenants import TenantLimits, Tenants, parse_limits, read_tenants
-from roost.service.process.startup import CannotStart
-from roost.service.times import future_time, parse_time, past_time
+from roost.infra import settings
+from roost.infra.auth.api_keys import normalized_key, read_key
+from roost.infra.auth.tenants import TenantLimits, Tenants, parse_limits, read_tenants
+from roost.infra.process.startup import CannotStart
+from roost.infra.times import future_time, parse_time, past_time
 
 NOON = parse_time("2030-01-31T12:00", "now")
 HUGE = 10**400

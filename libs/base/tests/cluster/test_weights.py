@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from roost.cluster.models.weights import LocalWeights, WeightsId, WeightsRecord, WeightsVerdict, judge
-from roost.service.weights_ledger import WeightsLedger
+from roost.infra.weights_ledger import WeightsLedger
 
 OLD, NEW = WeightsId("old"), WeightsId("new")
 RECORD = WeightsRecord("m", 1, 100.0, "w1", "entry", *OLD, place="shared")

@@ -12,9 +12,9 @@ import grpc
 
 from roost.cluster.errors import NoWorkers, RoostError, UnknownModel
 from roost.cluster.model_spec import ModelSpec
-from roost.service.errors import status_of, to_refusal, to_rpc_status, to_trailers
-from roost.service.rpc.server_tls import server_credentials
-from roost.service.tls import TlsFiles
+from roost.infra.errors import status_of, to_refusal, to_rpc_status, to_trailers
+from roost.infra.rpc.server_tls import server_credentials
+from roost.infra.tls import TlsFiles
 from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2, worker_pb2
 from roost.v1.coordinator_pb2_grpc import CoordinatorServicer, add_CoordinatorServicer_to_server
 from roost.v1.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import grpc
 
 from roost.cluster.errors import InvalidField
-from roost.service.errors import status_of, to_rpc_status, to_trailers
+from roost.infra.errors import status_of, to_rpc_status, to_trailers
 from roost.v1 import gossip_pb2
 from roost.v1.gossip_pb2_grpc import GossipServicer, add_GossipServicer_to_server
 

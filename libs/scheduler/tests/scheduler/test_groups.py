@@ -12,6 +12,7 @@ from roost.cluster.errors import NoWorkers
 from roost.cluster.models.groups import GROUP, ModelGroup
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import MIN_READY_IN_S, CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
+from roost.infra.codec.catalogue import catalogue_from_wire, catalogue_to_wire
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.effects import LoadEffect, ResultEffect
@@ -20,7 +21,6 @@ from roost.scheduler.queueing.model_queue import Ticket
 from roost.scheduler.recording.catalogue_json import catalogue_from_json, catalogue_to_json
 from roost.scheduler.recording.request_json import request_from_json, request_to_json
 from roost.scheduler.registry import policy_names
-from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
 
 GB = 10**9
 LOAD_S = 60.0

@@ -14,6 +14,9 @@ from roost.cluster.errors import RoostError
 from roost.cluster.replica import Replica
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel
+from roost.infra.codec.decisions import decision_to_wire
+from roost.infra.rpc.streams import Continuation, PeerGone, StopSignal
+from roost.infra.telemetry.tracing import Spans
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.explain.records import DecisionRecords
@@ -21,9 +24,6 @@ from roost.scheduler_driver.metrics import ScheduleSpans
 from roost.scheduler_driver.servicer import SchedulerApi
 from roost.scheduler_driver.shell import DeciderShell
 from roost.scheduler_driver.stream import MAX_MESSAGE_REUSES, ScheduleStreamCodec, StreamedRequest, StreamedResponse
-from roost.service.codec.decisions import decision_to_wire
-from roost.service.rpc.streams import Continuation, PeerGone, StopSignal
-from roost.service.telemetry.tracing import Spans
 from roost.v1.scheduler_pb2 import PLANE_CENTRAL, ScheduleStreamResponse
 
 

@@ -15,6 +15,8 @@ import structlog
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
+from roost.infra.process.startup import CannotStart
+from roost.infra.telemetry.logs import get_logger
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.inputs import Reported
@@ -23,8 +25,6 @@ from roost.scheduler.recording.reader import RecordingReader
 from roost.scheduler.recording.replay import Verified, verify
 from roost.scheduler_driver.recorder import Recorder, StartJournal, new_seeded_rng, recording
 from roost.scheduler_driver.shell import DeciderShell
-from roost.service.process.startup import CannotStart
-from roost.service.telemetry.logs import get_logger
 
 CATALOGUE = tuple(CatalogueModel(f"sim-{number}", "simulated", 1) for number in range(5))
 

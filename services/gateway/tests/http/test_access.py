@@ -9,8 +9,8 @@ from certificates import NEEDS_OPENSSL, identity_certificate, make_certificates
 from gateways import gateway_for
 from structlog.testing import capture_logs
 
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
 
 COMPLETION = '{"model": "tiny", "prompt": "x"}'
 CHROME = "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0 Safari/537.36"

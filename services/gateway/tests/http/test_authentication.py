@@ -12,8 +12,8 @@ from client_peers import StandInCluster
 from gateways import gateway_for
 from silent_tls import connected
 
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
 
 
 @NEEDS_OPENSSL

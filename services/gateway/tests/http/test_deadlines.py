@@ -7,7 +7,7 @@ from client_peers import WorkerScript
 
 from roost.api.v1 import inference_pb2, inference_pb2_grpc
 from roost.cluster.errors import DeadlineImpossible
-from roost.service.errors import from_rpc_error
+from roost.infra.errors import from_rpc_error
 
 
 async def complete(client, *, stream=False, **options):

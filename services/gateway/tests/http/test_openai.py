@@ -23,8 +23,8 @@ from roost.gateway.backend import _ForwardedReply
 from roost.gateway.forwarding.failover import summarize_json
 from roost.gateway.http.call import may_be_overlong
 from roost.gateway.http.server import MAX_HEAD_BYTES
+from roost.infra.process.startup import PortTaken
 from roost.relay.routes import CHAT, MAX_BODY_BYTES
-from roost.service.process.startup import PortTaken
 from roost.v1 import worker_pb2
 
 HELLO = "Hello, world"

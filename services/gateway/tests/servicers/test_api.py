@@ -22,8 +22,8 @@ from roost.gateway.router.messages import Forward
 from roost.gateway.translation.from_chat import BadServerOutput
 from roost.gateway.translation.grpc_request import body_of, chat_fields
 from roost.gateway.translation.grpc_response import GrpcResponseWriter
+from roost.infra.errors import RemoteError, from_rpc_error
 from roost.relay.sse import write_event
-from roost.service.errors import RemoteError, from_rpc_error
 
 HI = [{"role": "user", "content": "Hi"}]
 

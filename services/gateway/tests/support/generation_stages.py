@@ -9,9 +9,9 @@ from roost.gateway.peers.links import HubLinks
 from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.reporting import RequestReporter
-from roost.service.auth.api_keys import KeyRing
-from roost.service.auth.tenants import Tenants
-from roost.service.telemetry.tracing import Spans
+from roost.infra.auth.api_keys import KeyRing
+from roost.infra.auth.tenants import Tenants
+from roost.infra.telemetry.tracing import Spans
 
 
 def generations_over(client, limits, keys=None, tenants=None):

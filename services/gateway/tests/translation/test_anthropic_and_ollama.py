@@ -18,8 +18,8 @@ from local_cluster import LocalCluster
 
 from roost.console.traffic import TrafficWindow
 from roost.gateway.http.call import QUIET_HEARTBEATS
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
 
 pytestmark = pytest.mark.slow
 

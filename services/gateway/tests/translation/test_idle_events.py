@@ -12,9 +12,9 @@ from roost.gateway.backend import _ForwardedReply
 from roost.gateway.forwarding.failover import RequestSummary
 from roost.gateway.translation import idle_events
 from roost.gateway.translation.idle_events import CHUNK_IDLE_S, IdleChunks, IdlePings, IdleResponseEvents
+from roost.infra.codec.catalogue import catalogue_model_to_wire
 from roost.relay.routes import CHAT, HttpChunk
 from roost.relay.sse import DONE, split_events, write_event
-from roost.service.codec.catalogue import catalogue_model_to_wire
 from roost.v1 import worker_pb2
 
 HI = [{"role": "user", "content": "Hi"}]

@@ -11,9 +11,9 @@ from roost.gateway.peers.links import HubLinks
 from roost.gateway.peers.response_store import BODY, ITEM, ResponseStore, ResponseStoreLimits, StoredResponse
 from roost.gateway.peers.responses import SharedResponses
 from roost.gateway.translation import responses
+from roost.infra.process.request_memory import RequestMemory
 from roost.relay.routes import CHAT, RESPONSES
 from roost.relay.sse import split_events, write_event
-from roost.service.process.request_memory import RequestMemory
 
 MESSAGE = {"type": "message", "id": "msg_1", "role": "assistant", "content": [{"type": "output_text", "text": "Hi"}]}
 NATIVE = {"id": "resp_1", "output": [MESSAGE], "vendor_field": 1}

@@ -14,8 +14,8 @@ from hang_timeout import HANG_TIMEOUT_S
 
 from roost.gossip.app import RunningSidecar, sidecar
 from roost.gossip.settings import GossipSettings
-from roost.service.rpc.channels import open_channel
-from roost.service.tls import TlsFiles
+from roost.infra.rpc.channels import open_channel
+from roost.infra.tls import TlsFiles
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, gossip_pb2, gossip_pb2_grpc, messages_pb2, scheduler_pb2, scheduler_pb2_grpc
 
 State = scheduler_pb2.GetClusterStateResponse

@@ -16,11 +16,11 @@ from roost.cluster.errors import RoostError, UnknownRequest, WorkerUnreachable
 from roost.gossip import remote_outcomes
 from roost.gossip.command_routing import OtherSidecars, SidecarCommandRouter
 from roost.gossip.wire.record_format import sidecar_of
+from roost.infra.errors import from_rpc_error
+from roost.infra.process.startup import CannotStart
+from roost.infra.tls import TlsFiles
 from roost.scheduler_driver.admin.commands import Drain
 from roost.scheduler_driver.admin.streams import CommandIds
-from roost.service.errors import from_rpc_error
-from roost.service.process.startup import CannotStart
-from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, gossip_pb2, messages_pb2, scheduler_pb2
 
 from .sidecars import Member, cluster, liveness, ready_on, running

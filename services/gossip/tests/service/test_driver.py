@@ -17,7 +17,7 @@ from roost.gossip.protocol.events import Event, MemberChanged, MemberTransition
 from roost.gossip.protocol.node import Node
 from roost.gossip.sockets import bind_sockets, parse_address
 from roost.gossip.wire.codec import BytesCodec
-from roost.service.auth.trusted_network import TrustedNetwork
+from roost.infra.auth.trusted_network import TrustedNetwork
 
 
 @asynccontextmanager

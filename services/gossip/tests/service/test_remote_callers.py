@@ -8,7 +8,7 @@ from grpc import aio
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.gossip.keys import read_key_file
-from roost.service.errors import from_rpc_error
+from roost.infra.errors import from_rpc_error
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, gossip_pb2, gossip_pb2_grpc, messages_pb2, scheduler_pb2, scheduler_pb2_grpc
 
 from .networks import network

@@ -19,8 +19,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from roost.gossip.exchanges import MAX_SERVED
 from roost.gossip.keys import read_key_file
 from roost.gossip.settings import GossipSettings
-from roost.service.process.startup import CannotStart
-from roost.service.settings import BadSettings, parse_settings
+from roost.infra.process.startup import CannotStart
+from roost.infra.settings import BadSettings, parse_settings
 from roost.v1 import gossip_pb2
 
 from .sidecars import Member, running

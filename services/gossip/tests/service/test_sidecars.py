@@ -13,9 +13,9 @@ from unique_ports import free_port
 
 from roost.gossip.app import sidecar
 from roost.gossip.settings import GossipSettings
+from roost.infra.process.startup import PortTaken
 from roost.scheduler.recording.reader import RecordingReader
 from roost.scheduler.recording.replay import verify
-from roost.service.process.startup import PortTaken
 from roost.v1 import gossip_pb2, messages_pb2, scheduler_pb2
 
 from .sidecars import FakeWorker, cluster, live, liveness, ready_on, running

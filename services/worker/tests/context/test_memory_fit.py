@@ -14,7 +14,7 @@ from one_call import generate_on
 from recipe_makers import estimate_file_memory, fitted_spec
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_catalogue
-from roost.service.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
+from roost.infra.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.memory import kv_cache_bytes

@@ -15,7 +15,7 @@ from worker_world import settings_for
 from roost.cluster.config_entries import FAILED, MODEL, WAITING
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import AdapterFile
-from roost.service.config.follower import ConfigFollower
+from roost.infra.config.follower import ConfigFollower
 from roost.v1.admin_pb2 import ConfigEntry
 from roost.worker.adapters.files import AdapterFiles
 from roost.worker.app import worker

@@ -11,7 +11,7 @@ from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.model_spec import engine_kind, engine_names
 from roost.cluster.models import toml_entries
 from roost.cluster.models.distribution import NotData
-from roost.service.catalogue_file import CatalogueFile
+from roost.infra.catalogue_file import CatalogueFile
 from roost.worker.control.catalogue.entry_check import EntryCheck
 from roost.worker.engines.command.command_line import template_of
 from roost.worker.engines.command.presets import PRESETS

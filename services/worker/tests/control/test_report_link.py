@@ -14,8 +14,8 @@ from tiny_sidecar import sidecar_listening
 from unique_ports import free_port
 from worker_world import responses_of, serving, settings_for
 
-from roost.service.codec.report_deltas import ReportReader
-from roost.service.process.slices import SLICE_ITEMS
+from roost.infra.codec.report_deltas import ReportReader
+from roost.infra.process.slices import SLICE_ITEMS
 from roost.v1 import coordinator_pb2, messages_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.app import worker
 

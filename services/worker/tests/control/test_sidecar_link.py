@@ -11,7 +11,7 @@ from tiny_sidecar import sidecar_listening
 from unique_ports import free_port
 from worker_world import responses_of, serving, settings_for
 
-from roost.service.settings import BadSettings, parse_settings
+from roost.infra.settings import BadSettings, parse_settings
 from roost.v1 import coordinator_pb2, worker_pb2_grpc
 from roost.worker.settings import WorkerSettings
 

@@ -9,7 +9,7 @@ from aiohttp.test_utils import RawTestServer
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.cluster.replica import Replica
-from roost.service.http.client import HttpClient
+from roost.infra.http.client import HttpClient
 from roost.worker.engines.interface import ServerLoad
 from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_metrics, server_load_in
 from roost.worker.hosting import server_loads

@@ -15,8 +15,8 @@ import pytest
 from prometheus_client import CollectorRegistry
 from unique_ports import free_port
 
-from roost.service.rpc.server import ServiceBinding, rpc_server
-from roost.service.telemetry.metrics import ServiceMetrics
+from roost.infra.rpc.server import ServiceBinding, rpc_server
+from roost.infra.telemetry.metrics import ServiceMetrics
 from roost.v1 import messages_pb2, worker_pb2_grpc
 from roost.worker.conversations import files, store, transfer
 from roost.worker.conversations.matching import Conversation, Owner

@@ -10,8 +10,8 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.models.replica_bounds import ReplicaBounds
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
-from roost.service.auth.callers import Caller, caller
-from roost.service.auth.roles import Role
+from roost.infra.auth.callers import Caller, caller
+from roost.infra.auth.roles import Role
 from roost.worker.core.cache.residency import Cause, Close
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from roost.worker.rpc.codec import scoped_caller

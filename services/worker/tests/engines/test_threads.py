@@ -10,7 +10,7 @@ from server_worker import complete, processes_of, stand_in, worker_with
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.replica import Replica
-from roost.service.process import cpu_limit
+from roost.infra.process import cpu_limit
 
 pytestmark = pytest.mark.slow
 

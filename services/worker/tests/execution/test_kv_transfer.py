@@ -16,7 +16,7 @@ from unique_ports import free_port
 from worker_world import serving, settings_for
 
 from roost.cluster.errors import HandedOver, InvalidField, StateGone
-from roost.service.errors import from_rpc_error
+from roost.infra.errors import from_rpc_error
 from roost.v1 import worker_pb2, worker_pb2_grpc
 
 G = b"g" * 16

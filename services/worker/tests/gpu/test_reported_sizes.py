@@ -17,7 +17,7 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.toml_entries import read_model
 from roost.cluster.replica import Replica
-from roost.service.gguf import header
+from roost.infra.gguf import header
 from roost.worker.engines.gguf import memory
 from roost.worker.engines.llama_server.model import load_command
 from roost.worker.engines.process.child_process import ChildProcess

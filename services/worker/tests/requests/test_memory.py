@@ -12,7 +12,7 @@ from steered_engine import SteeredEngine
 from worker_world import serving, settings_for
 
 from roost.cluster.errors import NoCapacity
-from roost.service.process.request_memory import RequestMemory
+from roost.infra.process.request_memory import RequestMemory
 from roost.v1 import worker_pb2
 
 MODELS = '[models.a]\nengine = "simulated"\nsource = "published"\nsize = "40MB"\n'

@@ -7,9 +7,9 @@ import pytest
 
 from roost.cluster.decision import Tenant
 from roost.cluster.errors import InvalidField
-from roost.service.auth.callers import Caller, caller, certified_caller
-from roost.service.auth.roles import Role
-from roost.service.auth.tenants import Tenants, owner_of
+from roost.infra.auth.callers import Caller, caller, certified_caller
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tenants import Tenants, owner_of
 from roost.v1 import worker_pb2
 from roost.worker.rpc.codec import TenantResolver, forward_request_from_wire
 

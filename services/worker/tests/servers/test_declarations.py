@@ -8,7 +8,7 @@ import pytest
 
 from roost.cluster.catalogue import CatalogueError, parse_catalogue
 from roost.cluster.model_spec import engine_kind
-from roost.service.codec.catalogue import catalogue_model_from_wire, catalogue_model_to_wire
+from roost.infra.codec.catalogue import catalogue_model_from_wire, catalogue_model_to_wire
 from roost.worker.engines.logs import MAX_LINE_BYTES, MAX_LINES, ModelLog
 
 

@@ -12,7 +12,7 @@ from gpu_worker import preset, seen_by
 from server_worker import STAND_IN, complete, stand_in, worker_with
 
 from roost.cluster.catalogue import parse_catalogue
-from roost.service.http.client import HttpClient
+from roost.infra.http.client import HttpClient
 from roost.worker.engines.command.address import reserve_address
 from roost.worker.engines.command.command_line import template_of
 from roost.worker.engines.command.environment import server_environment

@@ -9,7 +9,7 @@ import grpc
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.cluster.errors import WorkerSuperseded
-from roost.service.errors import to_rpc_status, to_trailers
+from roost.infra.errors import to_rpc_status, to_trailers
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2, scheduler_pb2, scheduler_pb2_grpc
 
 

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 from steered_engine import MB, SteeredEngine, catalogue_of
 
 from roost.cluster.catalogue import Catalogue
-from roost.service.catalogue_file import CatalogueFile
+from roost.infra.catalogue_file import CatalogueFile
 from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.app import RunningWorker, worker
 from roost.worker.control.assembly import Surroundings, WorkerModels

@@ -16,8 +16,8 @@ from roost.cli.batch.lines import BatchItem
 from roost.cli.runner import GatewayUnreachable
 from roost.cluster.errors import InvalidField, RoostError
 from roost.flow.errors import ClusterUnreachable, Failure
-from roost.service.http.proxies import proxy_from_environment
-lazy from roost.service.http.client import HttpClient, Reply, parse_url, trusted_certificates
+from roost.infra.http.proxies import proxy_from_environment
+lazy from roost.infra.http.client import HttpClient, Reply, parse_url, trusted_certificates
 
 MODELS_AT_ONCE: Final = 3  # the next models are queued already when memory is free, and one that must wait does not hold up the rest
 CONNECT_S: Final = 10.0

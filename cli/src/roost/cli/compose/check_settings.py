@@ -14,8 +14,8 @@ from typing import Final
 
 from roost.cli.compose.fixed_settings import FIXED_SETTINGS
 from roost.cluster.sizes import missing_unit
-from roost.service.process.compose_environment import catalogue_path
-from roost.service.process.gpu_variables import GPU_PREFIXES
+from roost.infra.process.compose_environment import catalogue_path
+from roost.infra.process.gpu_variables import GPU_PREFIXES
 
 WORKERS_FILE: Final = ".env.workers"
 _COMPOSE_FILES: Final = ("*.yml", "*.yaml", "examples/*.yml", "deploy/docker/*.yml", "deploy/docker/settings/*.env")

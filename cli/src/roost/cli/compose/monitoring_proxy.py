@@ -22,9 +22,9 @@ lazy from starlette.types import ASGIApp, Receive, Scope, Send
 lazy from starlette.websockets import WebSocket, WebSocketDisconnect
 lazy from yarl import URL
 
-from roost.service.auth.host_header import is_public_name
-from roost.service.auth.trusted_network import NETWORK_VARIABLE, TrustedNetwork, find_trusted_network
-lazy from roost.service.http.server import HttpConnection, http_config
+from roost.infra.auth.host_header import is_public_name
+from roost.infra.auth.trusted_network import NETWORK_VARIABLE, TrustedNetwork, find_trusted_network
+lazy from roost.infra.http.server import HttpConnection, http_config
 
 TOKEN_FILE: Final = Path("/scraping/metrics.token")
 HEAD_TIMEOUT_S: Final = 30.0

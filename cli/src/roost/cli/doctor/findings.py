@@ -17,7 +17,7 @@ from roost.cluster.reach import REMEDY, UNREACHABLE, is_called_directly, status_
 from roost.cluster.readiness import BLOCKED, blocked_remedy
 from roost.cluster.replica import model_of
 from roost.cluster.worker_state import CacheCounters, Liveness, WorkerState
-from roost.service.catalogue_file import truncate_names
+from roost.infra.catalogue_file import truncate_names
 from roost.v1.admin_pb2 import GetConfigStatusResponse
 
 STALE_S: Final = 3.0  # workers report every second

@@ -10,7 +10,7 @@ from roost.cli.doctor.findings import Finding, FindingSeverity, warning
 from roost.cli.doctor.gpu_findings import LocalGpu
 from roost.cli.gpu_builds import describe_nvidia, nvidia_driver, rocm_version
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
-from roost.service.version import installed_version
+from roost.infra.version import installed_version
 from roost.worker.gpu.devices import GpuUnreadable
 from roost.worker.gpu.discovery import CPU_BUILD, FoundGpus, find_gpus
 

@@ -27,14 +27,14 @@ from roost.cluster.errors import EngineFailed, InvalidField, RoostError
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
+from roost.infra.catalogue_file import read_catalogue
+from roost.infra.gguf.header import shards_of
+from roost.infra.model_folder import is_model_path
+from roost.infra.process.startup import CannotStart
+from roost.infra.settings import read_settings
+from roost.infra.telemetry.logs import configure
 from roost.relay.routes import COMPLETIONS, LLAMA_COMPLETION, HttpChunk, HttpRequest
 from roost.relay.sse import split_events
-from roost.service.catalogue_file import read_catalogue
-from roost.service.gguf.header import shards_of
-from roost.service.model_folder import is_model_path
-from roost.service.process.startup import CannotStart
-from roost.service.settings import read_settings
-from roost.service.telemetry.logs import configure
 from roost.worker.app import RunningWorker, worker
 from roost.worker.engines.command.starter import is_own_vllm
 from roost.worker.engines.interface import MayUseSpare

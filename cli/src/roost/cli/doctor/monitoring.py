@@ -12,10 +12,10 @@ lazy import aiohttp
 
 from roost.cli.doctor.findings import Finding, broken, check_metrics, check_scraped
 from roost.cluster.redaction import without_secrets
-from roost.service.http.proxies import proxy_from_environment
-from roost.service.process.addresses import is_loopback_host
-from roost.service.process.deployment import Deployment, deployment
-lazy from roost.service.http.client import ALL_REDIRECTS, HttpClient, Reply
+from roost.infra.http.proxies import proxy_from_environment
+from roost.infra.process.addresses import is_loopback_host
+from roost.infra.process.deployment import Deployment, deployment
+lazy from roost.infra.http.client import ALL_REDIRECTS, HttpClient, Reply
 
 GRAFANA_TOKEN_VARIABLE: Final = "GRAFANA_SERVICE_ACCOUNT_TOKEN"  # the variable that Grafana's own tools use  # noqa: S105  # a variable name
 QUERY_ERRORS: Final = (OSError, ValueError, KeyError, TypeError, AttributeError)  # no response, or a malformed one

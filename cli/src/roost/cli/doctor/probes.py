@@ -39,18 +39,18 @@ from roost.cluster.model_spec import COMMAND
 from roost.cluster.reach import DIAL_OUT, RELAY, REMEDY, is_called_directly
 from roost.cluster.worker_state import Liveness
 from roost.flow.schedulers import parse_schedulers, parse_target
-from roost.service.auth.tenants import read_tenants
-from roost.service.auth.tokens import check_tokens_file
-from roost.service.catalogue_file import ignored_settings, read_catalogue
-from roost.service.health_call import HEALTH_SERVICES, check_health
-from roost.service.model_folder import MAX_DEPTH, files_too_deep, find_models, is_model_path
-from roost.service.peer_network import address_for_client, is_on_peer_network
-from roost.service.process.memory_limit import machine_memory_bytes, physical_memory_bytes
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
-from roost.service.rpc.tls_diagnosis import diagnose_tls
-from roost.service.tls import TlsFiles
-from roost.service.version import installed_version
+from roost.infra.auth.tenants import read_tenants
+from roost.infra.auth.tokens import check_tokens_file
+from roost.infra.catalogue_file import ignored_settings, read_catalogue
+from roost.infra.health_call import HEALTH_SERVICES, check_health
+from roost.infra.model_folder import MAX_DEPTH, files_too_deep, find_models, is_model_path
+from roost.infra.peer_network import address_for_client, is_on_peer_network
+from roost.infra.process.memory_limit import machine_memory_bytes, physical_memory_bytes
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import open_channel
+from roost.infra.rpc.tls_diagnosis import diagnose_tls
+from roost.infra.tls import TlsFiles
+from roost.infra.version import installed_version
 from roost.v1 import worker_pb2
 from roost.v1.worker_pb2_grpc import WorkerStub
 

@@ -16,7 +16,7 @@ from roost.client.results import ClusterState
 from roost.cluster.errors import RoostError
 from roost.cluster.reach import PROBING, REMEDY
 from roost.cluster.worker_state import Liveness
-from roost.service.tls import TlsFiles
+from roost.infra.tls import TlsFiles
 
 MAX_CHECK_S: Final = 60.0  # the wall clock is polled, because a long sleep does not count the time that a machine is suspended
 READY_POLL_S: Final = 0.25

@@ -20,9 +20,9 @@ from roost.cli.enrolment import messages
 from roost.cli.enrolment.errors import EnrolmentUnreachable, WrongCluster, rejection_for
 from roost.cli.enrolment.join_token import JoinToken, pin_of
 from roost.cli.enrolment.messages import EnrolmentGrant, JsonRecord
-from roost.service.auth.callers import caller_from_certificate, certificate_names
-from roost.service.auth.roles import Role
-from roost.service.process.addresses import join
+from roost.infra.auth.callers import caller_from_certificate, certificate_names
+from roost.infra.auth.roles import Role
+from roost.infra.process.addresses import join
 
 TIMEOUT_S: Final = 15.0  # for connecting, and for each read
 _CLOCK_ERRORS: Final = (9, 10)  # OpenSSL's codes for a certificate that is not yet valid, or has expired

@@ -34,7 +34,7 @@ from roost.cli.local.state_database import (
 from roost.cli.options import examples
 from roost.cli.runner import print_stderr, require_extras, run, show_error
 from roost.cluster.errors import InvalidField
-from roost.service.process.startup import python_module
+from roost.infra.process.startup import python_module
 lazy from roost.cli.enrolment import first_machine, joined_machine
 lazy from roost.cli.enrolment.client import EnrolmentClient
 lazy from roost.cli.enrolment.joined_machine import NODE_FILE, enrol, host_and_port, renew

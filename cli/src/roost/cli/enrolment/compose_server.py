@@ -27,11 +27,11 @@ from roost.cli.enrolment.state import AUTHORITY_FILE, FirstMachineConfig, StateF
 from roost.cli.runner import handle_signals, run
 from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
-from roost.service.auth.revocations import cutoffs_text, revocations_file
-from roost.service.files import SHARED, replace_file
-from roost.service.process.addresses import join
-from roost.service.rpc.server_tls import server_context
-from roost.service.telemetry.exposition import WORKERS_PATH
+from roost.infra.auth.revocations import cutoffs_text, revocations_file
+from roost.infra.files import SHARED, replace_file
+from roost.infra.process.addresses import join
+from roost.infra.rpc.server_tls import server_context
+from roost.infra.telemetry.exposition import WORKERS_PATH
 
 SERVICES: Final = ("coordinator", "gateway", "worker-1", "worker-2", "worker-3", "sidecar-1", "sidecar-2", "sidecar-3")
 TARGETS_FILE: Final = Path("/var/lib/roost/state/joined.json")

@@ -36,15 +36,15 @@ from roost.cli.runner import print_stderr
 from roost.cli.subcommands.credentials import OPERATOR, TOKENS
 from roost.client.client import RoostClient
 from roost.cluster.errors import InvalidField
-from roost.service.auth.roles import Role
-from roost.service.auth.sign_in import prints_to_journal
-from roost.service.auth.tenants import read_tenants
-from roost.service.auth.tokens import line_for, new_token
-from roost.service.files import replace_file
-from roost.service.process.addresses import join
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.server_tls import server_context
-from roost.service.telemetry.logs import configure
+from roost.infra.auth.roles import Role
+from roost.infra.auth.sign_in import prints_to_journal
+from roost.infra.auth.tenants import read_tenants
+from roost.infra.auth.tokens import line_for, new_token
+from roost.infra.files import replace_file
+from roost.infra.process.addresses import join
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.server_tls import server_context
+from roost.infra.telemetry.logs import configure
 
 CLUSTER_FILE: Final = "cluster.json"
 API_KEY_FILE: Final = "api.token"

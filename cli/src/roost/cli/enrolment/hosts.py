@@ -8,7 +8,7 @@ from typing import Final
 
 from roost.cli.certificates import MAX_NAME
 from roost.cluster.errors import InvalidField
-from roost.service.process.addresses import is_loopback_host
+from roost.infra.process.addresses import is_loopback_host
 
 MAX_HOSTS: Final = 16  # per certificate
 MAX_HOST_CHARS: Final = 253

@@ -24,10 +24,10 @@ from roost.cli.enrolment.state import GOSSIP_KEYS_FILE, FirstMachineConfig, Stat
 from roost.cli.subcommands.credentials import LOCAL_HOSTS
 from roost.cluster.errors import InvalidField
 from roost.cluster.reach import NO_ADDRESS
-from roost.service.auth.revocations import Cutoffs
-from roost.service.auth.roles import Role
-from roost.service.files import SHARED, replace_file
-from roost.service.process.addresses import is_lost, join
+from roost.infra.auth.revocations import Cutoffs
+from roost.infra.auth.roles import Role
+from roost.infra.files import SHARED, replace_file
+from roost.infra.process.addresses import is_lost, join
 
 MAX_OTHER_SEEDS: Final = 4  # gossip seeds beside the first machine, for a restart while the first machine is down
 AuditFields = dict[str, object]

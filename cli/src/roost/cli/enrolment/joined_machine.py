@@ -24,11 +24,11 @@ from roost.cli.runner import print_stderr
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.reach import NO_INBOUND, has_no_address
 from roost.flow.schedulers import parse_target
-from roost.service.auth.revocations import Cutoffs, cutoffs_text, merged, revocations_file
-from roost.service.auth.roles import Role
-from roost.service.config.follower import SNAPSHOT_FILE
-from roost.service.files import SHARED, replace_file
-from roost.service.process.addresses import is_lost, join, reachable_host
+from roost.infra.auth.revocations import Cutoffs, cutoffs_text, merged, revocations_file
+from roost.infra.auth.roles import Role
+from roost.infra.config.follower import SNAPSHOT_FILE
+from roost.infra.files import SHARED, replace_file
+from roost.infra.process.addresses import is_lost, join, reachable_host
 
 NODE_FILE: Final = "node.json"
 WORKER_CERTIFICATE: Final = "worker.pem"

@@ -111,7 +111,7 @@ class EnrolmentGrant(JsonRecord):
     coordinator_port: int
     sidecar: SidecarGrant | None = None
     hosts: HostList = ()  # in the certificate; empty from an older cluster, which grants those requested
-    revoked: dict[str, int] = Field(default_factory=dict)  # as in `roost.service.auth.revocations`
+    revoked: dict[str, int] = Field(default_factory=dict)  # as in `roost.infra.auth.revocations`
     latest_revoked: SignedRevocations | None = None
 
 

@@ -11,7 +11,7 @@ from roost.cli.enrolment.registry import NodeRegistry
 from roost.cli.enrolment.state import FirstMachineConfig
 from roost.cli.runner import print_stderr
 from roost.cluster.errors import InvalidField
-from roost.service.process.addresses import is_lost, join, reachable_host
+from roost.infra.process.addresses import is_lost, join, reachable_host
 
 CHECK_S: Final = 5.0
 MAX_NAMED: Final = 5  # machines in a notice

@@ -7,10 +7,10 @@ import time
 from roost.cli.certificates import AUTHORITY, SECRET_MODE, CertificateSubject, read_revocations, revoke, revoke_again
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, StateFolder
 from roost.cli.runner import print_stderr
-from roost.service.auth.revocations import Cutoffs, revocations_file
-from roost.service.auth.roles import Role
-from roost.service.catalogue_file import truncate_names
-from roost.service.files import replace_file
+from roost.infra.auth.revocations import Cutoffs, revocations_file
+from roost.infra.auth.roles import Role
+from roost.infra.catalogue_file import truncate_names
+from roost.infra.files import replace_file
 
 
 def remove_machine(folder: StateFolder, name: str) -> list[str]:

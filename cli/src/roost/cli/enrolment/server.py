@@ -21,8 +21,8 @@ from roost.cli.enrolment.errors import EnrolmentRejected
 from roost.cli.enrolment.issuer import CertificateIssuer
 from roost.cli.enrolment.messages import MAX_BODY_BYTES, JsonRecord, RejectionResponse
 from roost.cli.runner import print_stderr
-from roost.service.process.addresses import family_of
-lazy from roost.service.http.server import HttpConnection, http_config, read_body
+from roost.infra.process.addresses import family_of
+lazy from roost.infra.http.server import HttpConnection, http_config, read_body
 
 ACCEPT_RETRY_S: Final = 0.1
 _PATHS: Final = (messages.AUTHORITY_PATH, messages.JOIN_PATH, messages.RENEW_PATH, messages.REVOCATIONS_PATH)

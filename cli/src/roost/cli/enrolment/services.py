@@ -14,10 +14,10 @@ from roost.cli.local.state_database import DATABASE_VARIABLE, remembered_databas
 from roost.cli.subcommands.credentials import TOKENS
 from roost.cluster.errors import InvalidField
 from roost.flow.schedulers import SCHEME
-from roost.service.process.addresses import join
-from roost.service.tls import TlsFiles
+from roost.infra.process.addresses import join
+from roost.infra.tls import TlsFiles
 lazy from roost.gateway.settings import GatewaySettings  # needs the gateway extra
-lazy from roost.service.settings import BadSettings, command_line, parse_settings  # needs the worker extra
+lazy from roost.infra.settings import BadSettings, command_line, parse_settings  # needs the worker extra
 lazy from roost.worker.settings import WorkerSettings
 
 NODE_KEY_FILE: Final = "node.key"  # a joined machine's only private key

@@ -19,7 +19,7 @@ from roost.cli.enrolment.join_token import pin_of
 from roost.cli.enrolment.messages import EnrolmentGrant, JsonRecord
 from roost.cli.enrolment.registry import NodeRegistry
 from roost.cluster.errors import InvalidField
-from roost.service.files import PRIVATE, PRIVATE_FOLDER, locked, make_folder, open_file, replace_file
+from roost.infra.files import PRIVATE, PRIVATE_FOLDER, locked, make_folder, open_file, replace_file
 
 AUTHORITY_FILE: Final = f"{AUTHORITY}.pem"
 GOSSIP_KEYS_FILE: Final = "gossip.keys"

@@ -17,9 +17,9 @@ from roost.client.results import ClusterState
 from roost.cluster.errors import RoostError
 from roost.cluster.models.listing import owners_of
 from roost.cluster.worker_state import Liveness
-from roost.service.files import write_file
-from roost.service.process.addresses import is_loopback_host, join
-from roost.service.process.startup import python_module
+from roost.infra.files import write_file
+from roost.infra.process.addresses import is_loopback_host, join
+from roost.infra.process.startup import python_module
 
 POLL_S = 0.1  # poll interval during startup
 NOTICE_FILES_S = 3.0

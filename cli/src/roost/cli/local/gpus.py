@@ -9,8 +9,8 @@ from typing import NamedTuple
 from roost.cli.local.process_specs import MAX_WORKERS, WorkerGpus
 from roost.cluster.gpu_status import GPU_LOST, GPU_NEEDS_BUILD, GpuStatus, remedy_for
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, GpuSetup, ModelSpec
-from roost.service.catalogue_file import read_catalogue
-from roost.service.process.startup import CannotStart
+from roost.infra.catalogue_file import read_catalogue
+from roost.infra.process.startup import CannotStart
 from roost.worker.gpu.devices import GpuDevice, setup_on
 from roost.worker.gpu.discovery import FoundGpus, find_gpus
 from roost.worker.recipes.gpu_placement import uses_gpu

@@ -28,9 +28,9 @@ from roost.cli.subcommands.generate import stream_text
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState
 from roost.flow.schedulers import DEFAULT_TARGET
-from roost.service.auth.sign_in import needs_sign_in, sign_in_link
-from roost.service.files import FOLDER, PRIVATE_FOLDER, make_folder
-from roost.service.process.addresses import join
+from roost.infra.auth.sign_in import needs_sign_in, sign_in_link
+from roost.infra.files import FOLDER, PRIVATE_FOLDER, make_folder
+from roost.infra.process.addresses import join
 lazy from roost.gateway.text_client import Generation, TextClient
 
 POLL_INTERVAL_S = 1.0  # poll interval while the cluster runs

@@ -7,7 +7,7 @@ from typing import Final
 
 from roost.cli.local.state_database import DATABASE_VARIABLE
 from roost.cluster.prefix import MAX_KEEP_S
-from roost.service.process.gpu_variables import GPU_PREFIXES
+from roost.infra.process.gpu_variables import GPU_PREFIXES
 
 STOP_S: Final = round(MAX_KEEP_S) + 60
 LABEL: Final = "roost.serve"

@@ -41,14 +41,14 @@ from roost.coordinator.app import coordinator
 from roost.flow.schedulers import DEFAULT_TARGET
 from roost.gateway.app import RunningGateway, gateway
 from roost.gateway.settings import GatewaySettings
-from roost.service.auth.sign_in import needs_sign_in, sign_in_link
-from roost.service.catalogue_file import truncate_names
-from roost.service.files import PRIVATE_FOLDER, locked, make_folder
-from roost.service.process.addresses import is_loopback_host, join, reachable_host
-from roost.service.process.lifecycle import Signals, freeze_after_start, reloading, run
-from roost.service.process.startup import EXIT_CANNOT_START, CannotStart
-from roost.service.settings import warn_of_misspelt
-from roost.service.telemetry.logs import LogSink, configure, get_logger
+from roost.infra.auth.sign_in import needs_sign_in, sign_in_link
+from roost.infra.catalogue_file import truncate_names
+from roost.infra.files import PRIVATE_FOLDER, locked, make_folder
+from roost.infra.process.addresses import is_loopback_host, join, reachable_host
+from roost.infra.process.lifecycle import Signals, freeze_after_start, reloading, run
+from roost.infra.process.startup import EXIT_CANNOT_START, CannotStart
+from roost.infra.settings import warn_of_misspelt
+from roost.infra.telemetry.logs import LogSink, configure, get_logger
 from roost.worker.app import RunningWorker, worker
 from roost.worker.settings import WorkerSettings
 from roost.worker.tasks import until

@@ -9,9 +9,9 @@ from roost.cli.exits import ExitCode
 from roost.cli.extras import missing_extra, missing_extras_message
 from roost.cli.runner import print_stderr
 from roost.cluster.errors import ModelLoadFailed
-from roost.service.catalogue_file import read_catalogue
-from roost.service.model_folder import is_model_path
-from roost.service.process.startup import CannotStart
+from roost.infra.catalogue_file import read_catalogue
+from roost.infra.model_folder import is_model_path
+from roost.infra.process.startup import CannotStart
 lazy from roost.worker.model_files.store.validation import read_validated_header
 
 

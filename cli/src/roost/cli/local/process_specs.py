@@ -8,9 +8,9 @@ from pathlib import Path, PurePath
 from roost.cli.local.state_database import DATABASE_VARIABLE, choose_database
 from roost.cluster.errors import InvalidField
 from roost.flow.schedulers import SCHEME
-from roost.service.process.addresses import is_loopback_host, join
-from roost.service.process.deployment import LOCAL_CLUSTER_VARIABLE
-from roost.service.process.memory_limit import SHARED_MEMORY, model_memory_bytes
+from roost.infra.process.addresses import is_loopback_host, join
+from roost.infra.process.deployment import LOCAL_CLUSTER_VARIABLE
+from roost.infra.process.memory_limit import SHARED_MEMORY, model_memory_bytes
 
 METRICS_TOKEN_FILE = "metrics.token"  # noqa: S105  # in the state folder
 MAX_WORKERS = 64  # sanity limit for one machine

@@ -14,9 +14,9 @@ from roost.cli.local import orphan_guard
 from roost.cli.local.orphan_guard import signal_group
 from roost.cli.local.process_specs import LOG_DIR_PLACEHOLDER, PortSpec, ProcessSpec
 from roost.cluster.prefix import MAX_KEEP_S
-from roost.service.files import PRIVATE, open_file
-from roost.service.process.addresses import join
-from roost.service.process.startup import python_module
+from roost.infra.files import PRIVATE, open_file
+from roost.infra.process.addresses import join
+from roost.infra.process.startup import python_module
 
 WORKERS_STOP_S = 2.0  # SIGTERM to SIGKILL; with the next timeout and the final state query, shutdown stays under 4.5 s
 SCHEDULERS_STOP_S = 1.4

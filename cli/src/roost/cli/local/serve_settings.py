@@ -17,10 +17,10 @@ from roost.cli.local.state_database import choose_database
 from roost.cluster.config_entries import SERVED_FILE
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
-from roost.service.files import state_home
-from roost.service.process.addresses import check_free, join
-from roost.service.process.startup import PortTaken
-from roost.service.settings import parse_settings
+from roost.infra.files import state_home
+from roost.infra.process.addresses import check_free, join
+from roost.infra.process.startup import PortTaken
+from roost.infra.settings import parse_settings
 from roost.worker.settings import WorkerSettings
 
 WORKER: Final = "worker-1"  # as in `roost up`, so that either command can use the other's state folder

@@ -17,10 +17,10 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import RoostError
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.toml_entries import read_model
-from roost.service.files import replace_file
-from roost.service.model_folder import find_models
-from roost.service.model_stores.places import usual_stores
-from roost.service.process.startup import CannotStart
+from roost.infra.files import replace_file
+from roost.infra.model_folder import find_models
+from roost.infra.model_stores.places import usual_stores
+from roost.infra.process.startup import CannotStart
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.hub_names import HubNames
 from roost.worker.model_files.store.model_store import ModelStore

@@ -14,8 +14,8 @@ from typing import Final
 from roost.cli.runner import print_stderr
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.names import printable
-from roost.service.environment import strip_quotes
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
+from roost.infra.environment import strip_quotes
+from roost.infra.files import PRIVATE_FOLDER, make_folder, replace_file
 lazy from roost.client.client import RoostClient
 
 DATABASE_VARIABLE: Final = "ROOST_COORDINATOR_DATABASE"

@@ -17,8 +17,8 @@ from roost.cli.local.lifecycle import StopSignalHandler, ensure_folder
 from roost.cli.local.process_specs import ProcessSpec
 from roost.cli.local.processes import Child, Processes, keeping_s, local_processes
 from roost.cli.runner import handle_signals, print_stderr
-from roost.service.files import PRIVATE, PRIVATE_FOLDER, open_file
-from roost.service.process.startup import EXIT_CANNOT_START
+from roost.infra.files import PRIVATE, PRIVATE_FOLDER, open_file
+from roost.infra.process.startup import EXIT_CANNOT_START
 
 POLL_S: Final = 0.25
 FIRST_BACKOFF_S: Final = 0.5

@@ -5,7 +5,7 @@ from typing import Any
 
 from roost.cli.output.tables import size_text
 from roost.cluster.gpu_status import ON_CPU, ON_GPU, remedy_for
-from roost.service.catalogue_file import truncate_names
+from roost.infra.catalogue_file import truncate_names
 from roost.v1.admin_pb2 import DeviceMemory, ModelFit
 
 

@@ -21,7 +21,7 @@ from roost.cluster.problems import is_overdue
 from roost.cluster.reach import REMEDY, UNREACHABLE, describe_address, status_of
 from roost.cluster.replica import ModelOrReplica
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, WorkerState
-from roost.service.catalogue_file import truncate_names
+from roost.infra.catalogue_file import truncate_names
 
 _MAX_STORED_NAMES: Final = 8  # per list; a disk can hold thousands of models
 _STYLE_OF = {Liveness.LIVE: "green", Liveness.SUSPECT: "yellow", Liveness.DEAD: "red"}

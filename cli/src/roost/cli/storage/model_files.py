@@ -18,12 +18,12 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.models.distribution import overlay
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size, missing_unit, parse_size
-from roost.service.catalogue_file import CatalogueFile
-from roost.service.files import state_home
-from roost.service.process.startup import CannotStart
+from roost.infra.catalogue_file import CatalogueFile
+from roost.infra.files import state_home
+from roost.infra.process.startup import CannotStart
 lazy from roost.cli.runner import Json
-lazy from roost.service.config.codec import entry_from_wire
-lazy from roost.service.config.follower import ConfigFollower
+lazy from roost.infra.config.codec import entry_from_wire
+lazy from roost.infra.config.follower import ConfigFollower
 lazy from roost.worker.model_files.download.hub_names import HubNames
 lazy from roost.worker.model_files.store.inventory import (
     StoredFile,

@@ -14,7 +14,7 @@ from roost.client.client import RoostClient
 from roost.client.removal import find_entry
 from roost.cluster.config_entries import API, FILE, LISTED_IN, MODEL, SERVED_FILE
 from roost.cluster.errors import EditConflict, InvalidField, RoostError
-from roost.service.files import replace_file
+from roost.infra.files import replace_file
 
 POLL_S: Final = 0.05
 RELOAD_WAIT_S: Final = 30.0

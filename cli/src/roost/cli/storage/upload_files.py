@@ -12,9 +12,9 @@ from roost.cluster.model_spec import LLAMA_SERVER
 from roost.cluster.models.file_roles import FileRole
 from roost.cluster.models.gguf_names import DOWNLOAD_SUFFIXES
 from roost.cluster.names import printable
-from roost.service.gguf.header import BadGguf, first_shard_of, read_header, shards_of
-from roost.service.gguf.kinds import kind_of
-from roost.service.model_folder import paired_projector
+from roost.infra.gguf.header import BadGguf, first_shard_of, read_header, shards_of
+from roost.infra.gguf.kinds import kind_of
+from roost.infra.model_folder import paired_projector
 
 
 def files_to_upload(source: str, settings: dict[str, Any], previous: Mapping[str, Any]) -> list[Path]:

@@ -15,10 +15,10 @@ from roost.cluster.config_entries import KEY, QUOTAS, TENANT, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
 from roost.cluster.setting_names import setting_name
-from roost.service.auth.api_keys import normalized_key
-from roost.service.auth.tenants import OTHERS, TenantLimits, stored_limits
-from roost.service.config.codec import entry_json
-from roost.service.times import parse_time
+from roost.infra.auth.api_keys import normalized_key
+from roost.infra.auth.tenants import OTHERS, TenantLimits, stored_limits
+from roost.infra.config.codec import entry_json
+from roost.infra.times import parse_time
 
 
 def _option(flag: str, metavar: str, text: str) -> Any:

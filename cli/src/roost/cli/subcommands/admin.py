@@ -27,7 +27,7 @@ from roost.client.results import ClusterState, WorkerOutcome
 from roost.cluster.errors import RoostError
 from roost.cluster.names import printable
 from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_FETCH_S
-from roost.service.catalogue_file import truncate_names
+from roost.infra.catalogue_file import truncate_names
 
 STATUS_TIMEOUT_S = 2.0
 Worker = Annotated[

@@ -14,7 +14,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.toml_entries import listed_names
 from roost.cluster.names import printable
-from roost.service.config.codec import entry_json
+from roost.infra.config.codec import entry_json
 
 Assignments = Annotated[
     list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", help="Settings to change; KEY= removes one.", show_default=False)

@@ -31,8 +31,8 @@ from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
-from roost.service.catalogue_file import truncate_names
-from roost.service.config.codec import entry_json
+from roost.infra.catalogue_file import truncate_names
+from roost.infra.config.codec import entry_json
 from roost.v1.admin_pb2 import DescribeModelResponse, ListUploadsRequest, ModelFit
 
 PROGRESS_S: Final = 5.0

@@ -13,9 +13,9 @@ from roost.cli.runner import print_secret, print_stderr, run
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_worker_name
-from roost.service.auth.roles import Role
-from roost.service.auth.tokens import line_for, new_token
-from roost.service.files import open_file, write_file
+from roost.infra.auth.roles import Role
+from roost.infra.auth.tokens import line_for, new_token
+from roost.infra.files import open_file, write_file
 lazy from roost.cli.enrolment.state import StateFolder  # needs the extras of `roost init`
 
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")

@@ -22,7 +22,7 @@ from roost.client.errors import ClusterUnreachable
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
-from roost.service.config.upload_folder import beside
+from roost.infra.config.upload_folder import beside
 from roost.v1.admin_pb2 import SubscriberStatus, UploadedFile
 lazy from roost.cli.enrolment.commands import stored_database  # only these commands need them
 lazy from roost.cli.local.state_database import SQLITE_FILE

@@ -21,9 +21,9 @@ from roost.client.transport.worker_channels import WorkerChannels
 from roost.cluster.errors import RoostError, UnknownModel, UnknownWorker
 from roost.cluster.names import check_model_name, nearest_names, printable
 from roost.cluster.worker_state import Liveness
-from roost.service.errors import from_rpc_error
-from roost.service.peer_network import address_for_client
-from roost.service.tls import explain_connection_error
+from roost.infra.errors import from_rpc_error
+from roost.infra.peer_network import address_for_client
+from roost.infra.tls import explain_connection_error
 from roost.v1.worker_pb2 import GetLogsRequest, GetLogsResponse
 from roost.v1.worker_pb2_grpc import WorkerStub
 

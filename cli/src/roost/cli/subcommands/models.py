@@ -44,8 +44,8 @@ from roost.cluster.models.listing import listed
 from roost.cluster.models.sources import is_fetched
 from roost.cluster.models.toml_entries import size_warnings
 from roost.cluster.names import aliases_meant, printable
-from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
-from roost.service.files import SHARED, make_folder, replace_file
+from roost.infra.catalogue_file import MAX_CATALOGUE_BYTES
+from roost.infra.files import SHARED, make_folder, replace_file
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
 

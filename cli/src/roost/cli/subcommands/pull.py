@@ -21,8 +21,8 @@ from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.listing import owners_of
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable, spelled
-from roost.service.process.addresses import is_loopback_host
-from roost.service.process.deployment import is_in_image
+from roost.infra.process.addresses import is_loopback_host
+from roost.infra.process.deployment import is_in_image
 
 ASK_TIMEOUT_S: Final = 0.5  # Roost need not be running
 LOAD_TIMEOUT_S: Final = 86_400.0  # a worker gives up a stalled download by itself

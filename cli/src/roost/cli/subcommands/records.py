@@ -18,8 +18,8 @@ from roost.client.records import LOADS, csv_text, fields_of
 from roost.cluster import errors
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
-from roost.service.records.queries import GATEWAY_LOST, GAVE_UP, NOT_FAILED
-from roost.service.times import past_time
+from roost.infra.records.queries import GATEWAY_LOST, GAVE_UP, NOT_FAILED
+from roost.infra.times import past_time
 from roost.v1.admin_pb2 import RunningRequest
 from roost.v1.records_pb2 import ModelEvent, RecordedRequest, RecordFilter, UsageTotal
 

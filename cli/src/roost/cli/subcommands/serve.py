@@ -23,9 +23,9 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import MAX_IDLE_S
 from roost.cluster.models.sources import hub_source
 from roost.cluster.quantities import means_no_limit, parse_duration
-from roost.service.model_folder import is_model_path
-from roost.service.process.addresses import is_loopback_host
-from roost.service.process.startup import python_module
+from roost.infra.model_folder import is_model_path
+from roost.infra.process.addresses import is_loopback_host
+from roost.infra.process.startup import python_module
 lazy from roost.cli.local.one_process import run_services  # needs the services' extras
 lazy from roost.cli.local.serve_settings import ServeOptions
 lazy from roost.cli.local.served_models import ServedModels, discover

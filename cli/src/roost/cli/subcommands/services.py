@@ -10,7 +10,7 @@ from typing import NoReturn
 import typer
 
 from roost.cli.runner import require_extras
-from roost.service.process.startup import python_module
+from roost.infra.process.startup import python_module
 
 PASS_THROUGH = {"ignore_unknown_options": True, "allow_extra_args": True, "allow_interspersed_args": False}
 

@@ -30,9 +30,9 @@ from roost.cli.subcommands.start_options import (
 )
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.sizes import missing_unit
-from roost.service.files import PRIVATE_FOLDER, locked, make_folder, state_home
-from roost.service.process.addresses import is_loopback_host, reachable_host
-from roost.service.process.memory_limit import SHARED_MEMORY
+from roost.infra.files import PRIVATE_FOLDER, locked, make_folder, state_home
+from roost.infra.process.addresses import is_loopback_host, reachable_host
+from roost.infra.process.memory_limit import SHARED_MEMORY
 lazy from roost.cli.local.gpus import divide_gpus  # needs the worker extra
 
 WORKERS = 3

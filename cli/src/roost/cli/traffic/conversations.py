@@ -18,8 +18,8 @@ from roost.cluster.values import table
 from roost.cluster.worker_state import CacheResult
 from roost.flow.stream_events import Completed, FinishReason, Timings, Usage
 from roost.gateway.text_client import Token
-from roost.service.tls import TlsFiles
-lazy from roost.service.http.client import HttpClient, check_status, parse_url, trusted_certificates
+from roost.infra.tls import TlsFiles
+lazy from roost.infra.http.client import HttpClient, check_status, parse_url, trusted_certificates
 
 TURNS: Final = 4  # of one chat
 CHATS_PER_MODEL: Final = 2  # these take turns; concurrent requests start more

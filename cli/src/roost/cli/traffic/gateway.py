@@ -9,7 +9,7 @@ from roost.api.v1.inference_pb2_grpc import InferenceStub
 from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import CacheResult
 from roost.flow.stream_events import Completed, FinishReason, Timings, Usage
-from roost.service.errors import from_rpc_error
+from roost.infra.errors import from_rpc_error
 lazy from roost.gateway.text_client import Token
 
 LIST_TIMEOUT_S = 10.0

@@ -1,4 +1,4 @@
-"""The errors that Roost's servers return, grouped by who must act. `roost.service.errors` maps them to gRPC statuses.
+"""The errors that Roost's servers return, grouped by who must act. `roost.infra.errors` maps them to gRPC statuses.
 
 Domain code raises only these, and RPC handlers let them propagate.
 """

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.errors import NoCapacity
 from roost.console.snapshot_cache import result_of, start_in_loop
-from roost.service.auth.callers import Caller
+from roost.infra.auth.callers import Caller
 
 MAX_BODY_BYTES: Final = 128 * 1024
 MAX_RUNNING: Final = 32  # a load can take minutes

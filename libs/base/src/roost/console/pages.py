@@ -31,13 +31,13 @@ from roost.console.playground import (
 from roost.console.snapshot_cache import SnapshotCache
 from roost.console.snapshots import ConsoleSource
 from roost.console.view_model import Json, Scope
-from roost.service.auth import callers
-from roost.service.auth.audit import Audit
-from roost.service.auth.callers import Caller
-from roost.service.auth.guard import AccessConfig
-from roost.service.auth.http_guard import HttpCaller, HttpGuard
-from roost.service.auth.roles import Role, roles_for
-from roost.service.telemetry.logs import get_logger
+from roost.infra.auth import callers
+from roost.infra.auth.audit import Audit
+from roost.infra.auth.callers import Caller
+from roost.infra.auth.guard import AccessConfig
+from roost.infra.auth.http_guard import HttpCaller, HttpGuard
+from roost.infra.auth.roles import Role, roles_for
+from roost.infra.telemetry.logs import get_logger
 from roost.v1 import scheduler_pb2
 
 PATH: Final = "/console/"

@@ -16,13 +16,13 @@ from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, RoostErro
 from roost.cluster.names import check_model_name
 from roost.console.snapshot_cache import result_of, run_in_loop, start_in_loop
 from roost.console.view_model import Json
-from roost.service.auth import callers
-from roost.service.auth.callers import Caller
-from roost.service.auth.guard import AccessConfig
-from roost.service.auth.http_guard import HttpCaller
-from roost.service.telemetry.exposition import SCRAPE_TIMEOUT_S
-from roost.service.telemetry.logs import get_logger
-lazy from roost.service.http.server import read_body
+from roost.infra.auth import callers
+from roost.infra.auth.callers import Caller
+from roost.infra.auth.guard import AccessConfig
+from roost.infra.auth.http_guard import HttpCaller
+from roost.infra.telemetry.exposition import SCRAPE_TIMEOUT_S
+from roost.infra.telemetry.logs import get_logger
+lazy from roost.infra.http.server import read_body
 
 RUN_METHOD: Final = "/roost.api.v1.Inference/Chat"  # a role that may call this method may use the playground, as for the HTTP API
 MAX_BODY_BYTES: Final = 512 * 1024  # a conversation of about 100,000 tokens

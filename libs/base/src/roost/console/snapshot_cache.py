@@ -21,7 +21,7 @@ from roost.cluster.reach import REMEDY
 from roost.cluster.worker_state import Liveness
 from roost.console.snapshots import ConsoleSnapshot, ConsoleSource, ConsoleWorker
 from roost.console.view_model import Json, Scope, Visible, build_frame
-from roost.service.process.gil import PAUSE_S
+from roost.infra.process.gil import PAUSE_S
 from roost.v1 import scheduler_pb2
 
 REFRESH_S: Final = 1.0

@@ -1,1 +1,1 @@
-"""Infrastructure shared by all services: settings, process lifecycle, RPC, auth, telemetry, and the scheduler and admin APIs."""
+"""Programs that check a running service. The manual and the deployments call them by this name."""

@@ -11,9 +11,9 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from roost.service.environment import strip_quotes
-from roost.service.health_call import check_health
-from roost.service.tls import TlsFiles
+from roost.infra.environment import strip_quotes
+from roost.infra.health_call import check_health
+from roost.infra.tls import TlsFiles
 
 TLS_FILES = {
     "authority": "PEM file of the CA that signed the server's certificate; turns TLS on",

@@ -19,7 +19,7 @@ from roost.cluster.decision import Action
 from roost.cluster.memory.pool_use import PoolUse
 from roost.cluster.models.tier_use import TierUse
 from roost.cluster.models.tiers import StorageTier, StoredModel
-from roost.service.errors import RemoteError
+from roost.infra.errors import RemoteError
 
 __all__ = [
     "Action",

@@ -17,11 +17,11 @@ from typing import Any, Final
 from roost.client.transport.cluster_caller import ClusterCaller
 from roost.cluster.config_entries import FAILED, ConfigEntry
 from roost.cluster.errors import ChangeRefused, InvalidField, NotServedHere, RoostError
-from roost.service.config.codec import entry_from_wire
-from roost.service.config.upload_folder import PIECE_BYTES as PIECE_BYTES  # noqa: PLC0414
-from roost.service.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
-from roost.service.errors import RemoteError
-from roost.service.model_folder import has_gguf_magic
+from roost.infra.config.codec import entry_from_wire
+from roost.infra.config.upload_folder import PIECE_BYTES as PIECE_BYTES  # noqa: PLC0414
+from roost.infra.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
+from roost.infra.errors import RemoteError
+from roost.infra.model_folder import has_gguf_magic
 from roost.v1 import admin_pb2 as wire
 from roost.v1.admin_pb2_grpc import AdminStub
 from roost.v1.records_pb2 import RecordFilter

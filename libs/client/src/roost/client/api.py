@@ -20,7 +20,7 @@ from roost.client.api_requests import (
     rerank_request,
 )
 from roost.cluster.errors import InvalidField, RoostError
-from roost.service.errors import RemoteError, from_rpc_error
+from roost.infra.errors import RemoteError, from_rpc_error
 
 if TYPE_CHECKING:
     from roost.api.v1.inference_pb2_grpc import InferenceAsyncStub

@@ -41,9 +41,9 @@ from roost.flow.config import (
     SCHEDULER_FAILOVER_S,
 )
 from roost.flow.schedulers import LOCAL_CLUSTER, SchedulerPool, parse_schedulers
-from roost.service.codec.decisions import request_to_wire
-from roost.service.rpc.channels import open_channel
-from roost.service.tls import TlsFiles
+from roost.infra.codec.decisions import request_to_wire
+from roost.infra.rpc.channels import open_channel
+from roost.infra.tls import TlsFiles
 from roost.v1 import coordinator_pb2, scheduler_pb2
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
 from roost.v1.scheduler_pb2_grpc import SchedulerStub

@@ -17,11 +17,11 @@ from roost.client.results import (
 from roost.cluster.decision import Action, Move
 from roost.cluster.values import attributes, copy_as
 from roost.cluster.worker_state import MODEL_FLAGS, CatalogueModel, Liveness
-from roost.service.codec.catalogue import group_from_wire
-from roost.service.codec.decisions import ACTION_OF
-from roost.service.codec.workers import LIVENESSES, state_from_wire
-from roost.service.peer_network import address_to_dial
-from roost.service.process.slices import collect_in_slices
+from roost.infra.codec.catalogue import group_from_wire
+from roost.infra.codec.decisions import ACTION_OF
+from roost.infra.codec.workers import LIVENESSES, state_from_wire
+from roost.infra.peer_network import address_to_dial
+from roost.infra.process.slices import collect_in_slices
 from roost.v1 import coordinator_pb2, scheduler_pb2
 
 _PLANES = {scheduler_pb2.PLANE_CENTRAL: Plane.CENTRAL, scheduler_pb2.PLANE_GOSSIP: Plane.GOSSIP}

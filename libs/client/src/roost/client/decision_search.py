@@ -10,7 +10,7 @@ from roost.client.transport.cluster_caller import ClusterCaller
 from roost.cluster.errors import InvalidField, RoostError, UnknownRequest
 from roost.cluster.limits import MAX_SIDECARS
 from roost.flow.schedulers import SchedulerPool, Target, parse_target
-from roost.service.peer_network import is_on_peer_network
+from roost.infra.peer_network import is_on_peer_network
 from roost.v1.scheduler_pb2 import DecisionRecord, ExplainDecisionRequest, ExplainDecisionResponse, Sidecars
 from roost.v1.scheduler_pb2_grpc import SchedulerStub
 

@@ -8,7 +8,7 @@ from roost.cluster.decision import Cost
 from roost.cluster.memory.pool_use import measured_utilization
 from roost.cluster.values import copy_as
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, PromptCacheUse
-from roost.service.codec.workers import CACHE_RESULT_OF, GPU_SOURCE_OF, PHASE_OF, cache_use_from_wire
+from roost.infra.codec.workers import CACHE_RESULT_OF, GPU_SOURCE_OF, PHASE_OF, cache_use_from_wire
 from roost.v1 import scheduler_pb2
 
 

@@ -15,10 +15,10 @@ from roost.client.transport.cluster_caller import ClusterCaller
 from roost.cluster.errors import NotServedHere, RoostError
 from roost.cluster.values import copy_as
 from roost.flow.schedulers import DEFAULT_SIDECAR, SchedulerPool, parse_schedulers
-from roost.service.errors import RemoteError
-from roost.service.peer_network import address_to_dial
-from roost.service.rpc.channels import open_channel
-from roost.service.tls import TlsFiles
+from roost.infra.errors import RemoteError
+from roost.infra.peer_network import address_to_dial
+from roost.infra.rpc.channels import open_channel
+from roost.infra.tls import TlsFiles
 from roost.v1 import gossip_pb2
 from roost.v1.gossip_pb2_grpc import GossipStub
 

@@ -15,8 +15,8 @@ from roost.cluster.config_entries import QUOTAS, ConfigEntry
 from roost.cluster.errors import NotServedHere, RoostError
 from roost.cluster.names import printable
 from roost.cluster.worker_state import Liveness
-from roost.service.records.queries import GROUPS, MAX_LAST_USES, periods_of
-from roost.service.times import parse_time
+from roost.infra.records.queries import GROUPS, MAX_LAST_USES, periods_of
+from roost.infra.times import parse_time
 from roost.v1 import records_pb2 as wire
 from roost.v1.records_pb2_grpc import RecordsStub
 

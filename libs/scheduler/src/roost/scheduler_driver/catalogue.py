@@ -8,10 +8,10 @@ from pathlib import Path
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.worker_state import CatalogueModel
+from roost.infra.catalogue_file import CatalogueFile, truncate_names
+from roost.infra.process.startup import CannotStart
+from roost.infra.telemetry.logs import Logger
 from roost.scheduler.inputs import CatalogueChanged
-from roost.service.catalogue_file import CatalogueFile, truncate_names
-from roost.service.process.startup import CannotStart
-from roost.service.telemetry.logs import Logger
 
 
 class SchedulerCatalogue:

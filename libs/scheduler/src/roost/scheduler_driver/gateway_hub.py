@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from roost.cluster.errors import InvalidField, NoCapacity, TenantLimit
-from roost.service.auth.tenants import TenantUsage
-from roost.service.errors import to_refusal
-from roost.service.rpc.incoming import Incoming
-from roost.service.rpc.interceptors import Context
-from roost.service.rpc.outbox import StreamOutbox
-from roost.service.rpc.server import ServiceBinding
-from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
-from roost.service.telemetry.logs import get_logger
+from roost.infra.auth.tenants import TenantUsage
+from roost.infra.errors import to_refusal
+from roost.infra.rpc.incoming import Incoming
+from roost.infra.rpc.interceptors import Context
+from roost.infra.rpc.outbox import StreamOutbox
+from roost.infra.rpc.server import ServiceBinding
+from roost.infra.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
+from roost.infra.telemetry.logs import get_logger
 from roost.v1 import gateway_hub_pb2_grpc, scheduler_pb2
 from roost.v1.gateway_hub_pb2 import GatewayRoster, LinkRequest, LinkResponse, TenantClaim, WorkerProbe
 

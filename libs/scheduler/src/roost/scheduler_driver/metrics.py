@@ -10,14 +10,14 @@ from roost.cluster.decision import Action, Decision, PlacementRequest, Tenant
 from roost.cluster.errors import NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.cluster.tracking.worker_entry import WorkerEntry
+from roost.infra.auth.tenants import OTHERS
+from roost.infra.telemetry.metrics import BoundedLabels
+from roost.infra.telemetry.queued import QueuedGauge, QueuedRequest, WaitPlace
+from roost.infra.telemetry.tracing import Spans
 from roost.scheduler.effects import Effect, ResultEffect
 from roost.scheduler.inputs import SchedulerInput
 from roost.scheduler.queueing.model_queue import Ticket
 from roost.scheduler_driver.observers import Observer
-from roost.service.auth.tenants import OTHERS
-from roost.service.telemetry.metrics import BoundedLabels
-from roost.service.telemetry.queued import QueuedGauge, QueuedRequest, WaitPlace
-from roost.service.telemetry.tracing import Spans
 from roost.v1 import scheduler_pb2
 
 # A decision costs from under a microsecond (an index) to milliseconds (a scan of 10,000 workers).

@@ -8,8 +8,8 @@ from prometheus_client import CollectorRegistry
 
 from roost.cluster.problems import DEAD, KINDS, RESTARTED, problems_of
 from roost.cluster.tracking.worker_entry import WorkerEntry
-from roost.service.telemetry.collectors import SnapshotGauge
-from roost.service.telemetry.metrics import BoundedLabels
+from roost.infra.telemetry.collectors import SnapshotGauge
+from roost.infra.telemetry.metrics import BoundedLabels
 
 RESTARTS_WINDOW_S: Final = 600.0
 

@@ -19,14 +19,14 @@ from typing import Final
 
 lazy from filelock import lock_descriptor
 
+from roost.infra.files import PRIVATE, lock_now, open_file
+from roost.infra.process.gil import PAUSE_S
+from roost.infra.process.startup import CannotStart
+from roost.infra.telemetry.logs import Logger
 from roost.scheduler.decider import Decider
 from roost.scheduler.recording.events import Event, RecordingHeader
 from roost.scheduler.recording.journal import Journal
 from roost.scheduler.recording.writer import MARK, RecordingWriter
-from roost.service.files import PRIVATE, lock_now, open_file
-from roost.service.process.gil import PAUSE_S
-from roost.service.process.startup import CannotStart
-from roost.service.telemetry.logs import Logger
 
 DEFAULT_BYTES: Final = 100_000_000
 MIN_BYTES: Final = 100_000

@@ -13,6 +13,13 @@ from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.limits import MAX_SIDECARS
 from roost.cluster.names import check_request_id
+from roost.infra.auth.revocations import RevokedCertificates
+from roost.infra.auth.tenants import verified_owner
+from roost.infra.codec.decisions import decision_to_wire, request_from_wire
+from roost.infra.rpc.eager import eager
+from roost.infra.rpc.incoming import Incoming
+from roost.infra.rpc.streams import Continuation, StopSignal, Write, open_poster, open_writer, stream_tasks
+from roost.infra.telemetry.tracing import Spans
 from roost.scheduler.explain.records import DecisionRecord
 from roost.scheduler.queueing.model_queue import Ticket
 from roost.scheduler_driver.metrics import ScheduleSpans, export_schedule_span
@@ -20,13 +27,6 @@ from roost.scheduler_driver.shell import DeciderShell
 from roost.scheduler_driver.sidecars import Sidecars
 from roost.scheduler_driver.state_codec import AddOutcomes, SchedulerState, cluster_state_to_wire, find_records, record_to_wire
 from roost.scheduler_driver.stream import ScheduleSession, ScheduleStreamCodec, StreamedRequest, StreamedResponse, watch_interval
-from roost.service.auth.revocations import RevokedCertificates
-from roost.service.auth.tenants import verified_owner
-from roost.service.codec.decisions import decision_to_wire, request_from_wire
-from roost.service.rpc.eager import eager
-from roost.service.rpc.incoming import Incoming
-from roost.service.rpc.streams import Continuation, StopSignal, Write, open_poster, open_writer, stream_tasks
-from roost.service.telemetry.tracing import Spans
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc
 
 Check = Callable[[], object]

@@ -5,13 +5,13 @@ from urllib.parse import urlsplit
 
 from pydantic import Field, field_validator
 
+from roost.infra.settings import ServiceSettings
 from roost.scheduler.config import LONGEST_WAIT_S
 from roost.scheduler.explain.records import DEFAULT_CAPACITY
 from roost.scheduler.plans.registry import DEFAULT_PLANS, parse_plans, plan_names
 from roost.scheduler.queueing.dispatcher import AGING_S
 from roost.scheduler.registry import DEFAULT_POLICY, policy_factory, policy_names
 from roost.scheduler_driver.recorder import DEFAULT_BYTES, MIN_BYTES
-from roost.service.settings import ServiceSettings
 
 
 class SchedulerSettings(ServiceSettings):

@@ -10,15 +10,15 @@ from roost.cluster.memory.pool_use import gpu_names
 from roost.cluster.names import nearest_names
 from roost.cluster.view import ClusterView, ResidentModel, WorkerEntry
 from roost.cluster.worker_state import CatalogueModel
+from roost.infra.codec.catalogue import catalogue_model_to_wire
+from roost.infra.codec.decisions import decision_to_wire, request_to_wire
+from roost.infra.codec.workers import CACHE_RESULTS, GPU_SOURCES, LIVENESSES, PHASES, cache_use_to_wire, state_to_wire
+from roost.infra.errors import to_refusal
 from roost.scheduler.decider import Decider
 from roost.scheduler.explain.records import Considered, DecisionRecord
 from roost.scheduler.placer import Placer
 from roost.scheduler.state.failures import SkippedWorker
 from roost.scheduler.statistics import PlacementStatistics
-from roost.service.codec.catalogue import catalogue_model_to_wire
-from roost.service.codec.decisions import decision_to_wire, request_to_wire
-from roost.service.codec.workers import CACHE_RESULTS, GPU_SOURCES, LIVENESSES, PHASES, cache_use_to_wire, state_to_wire
-from roost.service.errors import to_refusal
 from roost.v1 import messages_pb2, scheduler_pb2
 
 StateQuery = scheduler_pb2.GetClusterStateRequest

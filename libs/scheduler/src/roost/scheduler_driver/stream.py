@@ -12,13 +12,13 @@ from typing import Final
 from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.values import value
+from roost.infra.codec.decisions import request_from_wire, write_decision
+from roost.infra.errors import to_refusal
+from roost.infra.rpc.streams import Continuation
 from roost.scheduler.queueing.model_queue import Ticket
 from roost.scheduler_driver.metrics import ScheduleSpans
 from roost.scheduler_driver.shell import DeciderShell, QueuePosition
 from roost.scheduler_driver.sidecars import Sidecars
-from roost.service.codec.decisions import request_from_wire, write_decision
-from roost.service.errors import to_refusal
-from roost.service.rpc.streams import Continuation
 from roost.v1 import scheduler_pb2
 
 MAX_IN_FLIGHT: Final = 1_000  # queued requests per stream; equal to the process's queue capacity

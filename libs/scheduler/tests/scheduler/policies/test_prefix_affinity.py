@@ -16,13 +16,13 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import BLOCK_BYTES, MAX_BLOCKS, MAX_HASHED_BYTES, TOKEN_BYTES, block_ends, hash_prompt, hash_session
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelTiming, WorkerState
+from roost.infra.codec.decisions import decision_to_wire, request_from_wire, request_to_wire
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.inputs import Reported
 from roost.scheduler.recording.request_json import request_from_json, request_to_json
 from roost.scheduler.recording.state_json import state_from_json, state_to_json
 from roost.scheduler.state.prefixes import MAX_HOLDERS, PrefixIndex, Visit
-from roost.service.codec.decisions import decision_to_wire, request_from_wire, request_to_wire
 from roost.v1 import scheduler_pb2
 
 MODEL = "llama-7b"

@@ -9,10 +9,10 @@ from structlog.testing import capture_logs
 
 from roost.cluster.errors import NoCapacity, RoostError, WorkerUnreachable
 from roost.cluster.memory.victims import Victims
+from roost.infra.telemetry.logs import get_logger
 from roost.scheduler.effects import LoadEffect
 from roost.scheduler_driver.admin.commands import Action, CommandResult, LoadModel
 from roost.scheduler_driver.admin.dispatch import MAX_PENDING_COMMANDS, CommandDispatcher
-from roost.service.telemetry.logs import get_logger
 
 
 class Workers:

@@ -3,15 +3,15 @@
 import os
 import sys
 
-from roost.service.process.early_signals import prepare_service
+from roost.infra.process.early_signals import prepare_service
 
 prepare_service()
 
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
-from roost.service.process.lifecycle import Signals, freeze_after_start, reloading, run
-from roost.service.settings import command_line, read_settings, warn_of_misspelt
-from roost.service.telemetry.logs import configure, get_logger
+from roost.infra.process.lifecycle import Signals, freeze_after_start, reloading, run
+from roost.infra.settings import command_line, read_settings, warn_of_misspelt
+from roost.infra.telemetry.logs import configure, get_logger
 
 DESCRIPTION = """Route inference requests to a worker that already has the model loaded. Workers connect and report their state;
 clients request a worker for each inference. Each flag has an environment variable; flags take precedence."""

@@ -33,6 +33,17 @@ from roost.coordinator.servicer import CoordinatorServicer
 from roost.coordinator.settings import CoordinatorSettings
 from roost.coordinator.worker_events import NAME, LivenessObserver, WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
+from roost.infra.auth.callers import is_local_peer
+from roost.infra.auth.revocations import revoked_by
+from roost.infra.auth.tenants import Tenants
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.server import RpcServer, ServiceBinding, rpc_server
+from roost.infra.rpc.streams import StopSignal
+from roost.infra.telemetry.exposition import serve_metrics
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
+from roost.infra.telemetry.tracing import Spans, export_spans
+from roost.infra.weights_ledger import WeightsLedger
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.effects import CommandEffect
@@ -49,17 +60,6 @@ from roost.scheduler_driver.recorder import StartJournal, recording
 from roost.scheduler_driver.servicer import SchedulerApi, SchedulerServicer
 from roost.scheduler_driver.shell import DeciderShell
 from roost.scheduler_driver.sidecars import Sidecars
-from roost.service.auth.callers import is_local_peer
-from roost.service.auth.revocations import revoked_by
-from roost.service.auth.tenants import Tenants
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
-from roost.service.rpc.streams import StopSignal
-from roost.service.telemetry.exposition import serve_metrics
-from roost.service.telemetry.logs import get_logger
-from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
-from roost.service.telemetry.tracing import Spans, export_spans
-from roost.service.weights_ledger import WeightsLedger
 from roost.v1 import admin_pb2_grpc, coordinator_pb2_grpc, records_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 lazy from roost.coordinator.database.connection import Database  # SQLAlchemy takes 0.2 s to import
 

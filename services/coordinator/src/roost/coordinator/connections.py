@@ -12,11 +12,11 @@ from typing import Final
 from roost.cluster.worker_state import WorkerState
 from roost.coordinator.worker_events import WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
+from roost.infra.auth.revocations import CHECK_S, RevokedCertificates
+from roost.infra.rpc.incoming import Incoming
+from roost.infra.rpc.streams import StopSignal, Write
 from roost.scheduler_driver.admin.commands import Command
 from roost.scheduler_driver.admin.streams import WorkerMessage, first_report, serve_stream
-from roost.service.auth.revocations import CHECK_S, RevokedCertificates
-from roost.service.rpc.incoming import Incoming
-from roost.service.rpc.streams import StopSignal, Write
 
 MAX_CUTOFFS: Final = 10_000
 BREAK_DETECTION_S: Final = 0.1  # a broken stream resembles a clean close until gRPC cancels the call a moment later

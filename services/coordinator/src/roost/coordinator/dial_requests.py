@@ -9,10 +9,10 @@ from roost.cluster.errors import InvalidField, NotAllowed, WorkerUnreachable
 from roost.cluster.names import check_worker_name
 from roost.coordinator.reachability import Reachability, TrackedWorker
 from roost.coordinator.relay import ConnectionRelay
-from roost.service.auth.callers import caller, is_local_peer
-from roost.service.auth.roles import Role
-from roost.service.rpc.outbox import StreamOutbox
-from roost.service.rpc.streams import PeerGone, Write
+from roost.infra.auth.callers import caller, is_local_peer
+from roost.infra.auth.roles import Role
+from roost.infra.rpc.outbox import StreamOutbox
+from roost.infra.rpc.streams import PeerGone, Write
 from roost.v1.coordinator_pb2 import ConnectRequest, ConnectResponse, DialOutCommand, DialOutRequest, DialOutResponse
 
 MAX_PORT: Final = 65535

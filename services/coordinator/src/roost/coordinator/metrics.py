@@ -7,11 +7,11 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from roost.cluster.errors import WorkerSuperseded
 from roost.cluster.worker_state import Liveness
+from roost.infra.telemetry.collectors import SnapshotGauge
 from roost.scheduler.autoscaling import WorkersWanted
 from roost.scheduler.decider import Decider
 from roost.scheduler_driver.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
 from roost.scheduler_driver.problem_metrics import ProblemMetrics
-from roost.service.telemetry.collectors import SnapshotGauge
 
 
 class CoordinatorMetrics(DecisionMetrics):

@@ -16,8 +16,8 @@ from roost.coordinator.admin.uploads import Uploads
 from roost.coordinator.database import backup, entries
 from roost.coordinator.database.connection import Database
 from roost.coordinator.database.location import parse_location
-from roost.service.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
-from roost.service.process.startup import CannotStart
+from roost.infra.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
+from roost.infra.process.startup import CannotStart
 from roost.v1.admin_pb2 import UploadedFile
 
 OnUpload = Callable[[Sequence[UploadedFile]], None]

@@ -6,7 +6,7 @@ import socket
 from typing import Final, cast
 
 from roost.cluster.errors import NoCapacity
-from roost.service.rpc.dial_out import TICKET_BYTES
+from roost.infra.rpc.dial_out import TICKET_BYTES
 
 TICKET_S: Final = 10.0
 MAX_TICKETS: Final = 1024

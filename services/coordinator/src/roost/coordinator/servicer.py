@@ -11,18 +11,18 @@ from roost.coordinator.connections import Connections, MessageToWorker, Welcome
 from roost.coordinator.dial_requests import DialRequests, WorkerReach
 from roost.coordinator.reachability import Reachability
 from roost.coordinator.worker_events import WorkerEvents
+from roost.infra.auth.callers import check_worker_identity
+from roost.infra.codec.addresses import check_address
+from roost.infra.codec.report_deltas import ReportReader
+from roost.infra.codec.workers import state_from_wire
+from roost.infra.rpc.eager import eager
+from roost.infra.rpc.incoming import Incoming
+from roost.infra.rpc.streams import open_writer
 from roost.scheduler_driver.admin.codec import command_to_wire, result_from_wire
 from roost.scheduler_driver.admin.operations import Operations
 from roost.scheduler_driver.admin.servicer import AdminServicer, DialOutContext
 from roost.scheduler_driver.admin.streams import WorkerMessage
 from roost.scheduler_driver.sidecars import Sidecars
-from roost.service.auth.callers import check_worker_identity
-from roost.service.codec.addresses import check_address
-from roost.service.codec.report_deltas import ReportReader
-from roost.service.codec.workers import state_from_wire
-from roost.service.rpc.eager import eager
-from roost.service.rpc.incoming import Incoming
-from roost.service.rpc.streams import open_writer
 from roost.v1 import coordinator_pb2
 
 ConnectContext = aio.ServicerContext[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse]

@@ -10,9 +10,9 @@ from pydantic_settings import SettingsConfigDict
 
 from roost.cluster.errors import InvalidField
 from roost.coordinator.lease.election import KEY
+from roost.infra.codec.addresses import check_address
+from roost.infra.tls import TlsFiles
 from roost.scheduler_driver.settings import SchedulerSettings
-from roost.service.codec.addresses import check_address
-from roost.service.tls import TlsFiles
 
 
 class CoordinatorSettings(SchedulerSettings):

@@ -8,11 +8,11 @@ from roost.cluster.reach import REMEDY
 from roost.cluster.worker_state import WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.worker_streams import WorkerStreams
+from roost.infra.telemetry.logs import Logger
 from roost.scheduler.effects import Effect, LivenessEffect, WorkerChangedEffect
 from roost.scheduler.inputs import Forgotten, Reported, ReportTimeoutCheck, SchedulerInput, Stopping, StreamEnded, StreamLost
 from roost.scheduler_driver.observers import Observer
 from roost.scheduler_driver.shell import DeciderShell
-from roost.service.telemetry.logs import Logger
 
 WARN_EVERY_S: Final = 60.0  # per worker; a rejected duplicate reconnects every 2 s
 NAME: Final = "the coordinator"

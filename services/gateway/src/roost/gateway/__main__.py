@@ -3,7 +3,7 @@
 import os
 import sys
 
-from roost.service.process.early_signals import prepare_service
+from roost.infra.process.early_signals import prepare_service
 
 prepare_service()
 
@@ -11,9 +11,9 @@ import uvloop
 
 from roost.gateway.app import gateway
 from roost.gateway.settings import GatewaySettings
-from roost.service.process.lifecycle import Signals, freeze_after_start, run
-from roost.service.settings import command_line, read_settings, warn_of_misspelt
-from roost.service.telemetry.logs import configure, get_logger
+from roost.infra.process.lifecycle import Signals, freeze_after_start, run
+from roost.infra.settings import command_line, read_settings, warn_of_misspelt
+from roost.infra.telemetry.logs import configure, get_logger
 
 DESCRIPTION = """Serve the OpenAI HTTP API and gRPC in front of a Roost cluster. Any number of gateways can run behind a
 load balancer. Every flag can also be set in the environment; flags take precedence."""

@@ -53,18 +53,18 @@ from roost.gateway.shutdown import drain
 from roost.gateway.translation.ollama_management import ModelManager
 from roost.gateway.upstreams import UpstreamPicker
 from roost.gateway.worker_metrics import WorkerMetricsRelay
-from roost.service.auth.audit import Audit
-from roost.service.auth.docker_host import find_host_addresses
-from roost.service.auth.sign_in import SIGN_IN_FILE
-from roost.service.auth.token_file import TokenFile
-from roost.service.process.rollout import take_rollout_mark
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.h2.client.channel import open_native_channel
-from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
-from roost.service.telemetry.exposition import serve_metrics
-from roost.service.telemetry.logs import get_logger
-from roost.service.telemetry.metrics import ServiceMetrics
-from roost.service.telemetry.tracing import export_spans
+from roost.infra.auth.audit import Audit
+from roost.infra.auth.docker_host import find_host_addresses
+from roost.infra.auth.sign_in import SIGN_IN_FILE
+from roost.infra.auth.token_file import TokenFile
+from roost.infra.process.rollout import take_rollout_mark
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.h2.client.channel import open_native_channel
+from roost.infra.rpc.server import RpcServer, ServiceBinding, rpc_server
+from roost.infra.telemetry.exposition import serve_metrics
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.telemetry.metrics import ServiceMetrics
+from roost.infra.telemetry.tracing import export_spans
 from roost.v1 import endpoint_picking_pb2_grpc, open_inference_pb2_grpc
 
 STOP_GRACE_S: Final = DEFAULT_DRAIN_TIMEOUT_S

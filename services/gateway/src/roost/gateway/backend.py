@@ -41,6 +41,7 @@ from roost.gateway.models.expiry import ModelExpirer
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import GatewayEvent, GatewayRequest
 from roost.gateway.router.messages import Forward, RouteOptions, Scheduled
+from roost.infra.errors import status_of
 from roost.relay.json_fields import split_object, value_of
 from roost.relay.routes import (
     EMBEDDINGS,
@@ -57,7 +58,6 @@ from roost.relay.routes import (
 )
 from roost.relay.sse import DONE
 from roost.relay.stream_rules import continues_at_stop_strings
-from roost.service.errors import status_of
 
 FORWARDED_HEADERS: Final = ("accept", "anthropic-beta", "anthropic-version", "inference-header-content-length", "openai-beta")
 _REPLACED_IN_STREAMS: Final = (b"cache-control", b"content-type", b"x-accel-buffering")

@@ -10,7 +10,7 @@ from roost.console.snapshots import ConsoleSnapshot, ConsoleWorker, RecentReques
 from roost.console.traffic import TrafficSummary
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import ServedRequest
-from roost.service.auth.callers import authenticated_operator
+from roost.infra.auth.callers import authenticated_operator
 from roost.v1 import scheduler_pb2
 
 

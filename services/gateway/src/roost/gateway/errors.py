@@ -8,7 +8,7 @@ import grpc
 
 from roost.client import CallTimedOut, ClusterUnreachable, GenerationInterrupted, NoWorkerTookIt
 from roost.cluster.errors import RoostError
-from roost.service.errors import RemoteError, retry_after_s
+from roost.infra.errors import RemoteError, retry_after_s
 
 REQUEST_MEMORY_FACTOR: Final = 5  # copies of a request held during its call: 2 in gRPC, its text, and 2 sent to the worker
 _STATUS: Final[Mapping[type[RoostError], grpc.StatusCode]] = {

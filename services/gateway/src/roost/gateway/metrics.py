@@ -6,10 +6,10 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Summary
 
-from roost.service.auth.tenants import OTHERS
-from roost.service.telemetry.collectors import SnapshotGauge
-from roost.service.telemetry.metrics import OTHER, BoundedLabels, cache_children
-from roost.service.telemetry.queued import QueuedGauge
+from roost.infra.auth.tenants import OTHERS
+from roost.infra.telemetry.collectors import SnapshotGauge
+from roost.infra.telemetry.metrics import OTHER, BoundedLabels, cache_children
+from roost.infra.telemetry.queued import QueuedGauge
 
 _TTFT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0, 120.0, 300.0, 600.0)
 _LATENCY_BUCKETS_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0)

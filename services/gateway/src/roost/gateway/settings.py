@@ -12,15 +12,15 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.sizes import MAX_SIZE_BYTES
 from roost.flow.config import BACKGROUND_WAIT_S
 from roost.flow.schedulers import DEFAULT_TARGET, parse_schedulers
+from roost.infra.auth.docker_host import published_on
+from roost.infra.auth.guard import AccessConfig
+from roost.infra.process.addresses import is_loopback_host
+from roost.infra.process.memory_limit import machine_memory_bytes, physical_memory_bytes
+from roost.infra.rpc.listeners import DEFAULT_FRONT, Front
+from roost.infra.settings import ServiceSettings, parse_size_setting
+from roost.infra.telemetry.exposition import MetricsEndpoint
+from roost.infra.tls import TlsFiles
 from roost.relay.routes import MAX_BODY_BYTES
-from roost.service.auth.docker_host import published_on
-from roost.service.auth.guard import AccessConfig
-from roost.service.process.addresses import is_loopback_host
-from roost.service.process.memory_limit import machine_memory_bytes, physical_memory_bytes
-from roost.service.rpc.listeners import DEFAULT_FRONT, Front
-from roost.service.settings import ServiceSettings, parse_size_setting
-from roost.service.telemetry.exposition import MetricsEndpoint
-from roost.service.tls import TlsFiles
 
 MAX_GATEWAYS_PER_HOST: Final = 10  # gateways that can share one machine's ports, each with its own metrics port
 # Two 10-minute responses: one whose headers were sent before the shutdown cannot ask its client to reconnect, so another may follow it.

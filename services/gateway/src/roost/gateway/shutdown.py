@@ -7,8 +7,8 @@ from typing import Final
 
 from roost.gateway.http.server import HttpServer
 from roost.gateway.requests.admission import Admission, OpenRequests
-from roost.service.rpc.server import RpcServer
-from roost.service.telemetry.logs import get_logger
+from roost.infra.rpc.server import RpcServer
+from roost.infra.telemetry.logs import get_logger
 
 UNHEALTHY_S: Final = 30.0  # the longest that a gateway keeps its own ports open, so that load balancers see its health check fail
 HANDSHAKE_S: Final = 1.0  # for TLS handshakes that began just before a shared port closed

@@ -13,8 +13,8 @@ from roost.client import RoostClient
 from roost.client.transport.channels import CannotConnect
 from roost.cluster.errors import RoostError, UnknownWorker
 from roost.cluster.names import printable
-from roost.service.peer_network import address_for_client
-from roost.service.telemetry.exposition import SCRAPE_TIMEOUT_S
+from roost.infra.peer_network import address_for_client
+from roost.infra.telemetry.exposition import SCRAPE_TIMEOUT_S
 from roost.v1.worker_pb2 import GetMetricsRequest
 from roost.v1.worker_pb2_grpc import WorkerStub
 

@@ -4,15 +4,15 @@ import asyncio
 import os
 import sys
 
-from roost.service.process.early_signals import prepare_service
+from roost.infra.process.early_signals import prepare_service
 
 prepare_service()
 
 from roost.gossip.app import sidecar
 from roost.gossip.settings import GossipSettings
-from roost.service.process.lifecycle import Signals, freeze_after_start, reloading, run
-from roost.service.settings import command_line, read_settings, warn_of_misspelt
-from roost.service.telemetry.logs import configure, get_logger
+from roost.infra.process.lifecycle import Signals, freeze_after_start, reloading, run
+from roost.infra.settings import command_line, read_settings, warn_of_misspelt
+from roost.infra.telemetry.logs import configure, get_logger
 
 DESCRIPTION = """Run a gossip sidecar, which schedules requests without a coordinator. It publishes its worker's state to the other
 sidecars and routes requests from its own view of the cluster. Clients and operators use the same API as with a coordinator. Every flag can

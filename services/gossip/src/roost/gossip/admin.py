@@ -11,8 +11,8 @@ from roost.gossip.protocol.events import Peer
 from roost.gossip.protocol.messages import Status
 from roost.gossip.settings import MAX_SEEDS, parse_seeds
 from roost.gossip.wire.record_format import presence_of, sidecar_of
-from roost.service.codec.addresses import MAX_ADDRESS
-from roost.service.process.addresses import join
+from roost.infra.codec.addresses import MAX_ADDRESS
+from roost.infra.process.addresses import join
 from roost.v1 import gossip_pb2
 
 _STATUSES = {

@@ -39,6 +39,15 @@ from roost.gossip.sockets import Sockets, advertised_address, bind_sockets, pars
 from roost.gossip.wire.codec import BytesCodec
 from roost.gossip.wire.keyring import BOOT_BYTES, Keyring
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes, sidecar_of
+from roost.infra.auth.revocations import revoked_by
+from roost.infra.auth.tenants import tenant_of_caller
+from roost.infra.process.addresses import join
+from roost.infra.rpc.server import RpcServer, ServiceBinding, rpc_server
+from roost.infra.rpc.streams import StopSignal
+from roost.infra.telemetry.exposition import serve_metrics
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
+from roost.infra.telemetry.tracing import Spans, export_spans
 from roost.scheduler.decider import Decider
 from roost.scheduler.explain.records import DecisionRecords
 from roost.scheduler.inputs import CatalogueChanged
@@ -53,15 +62,6 @@ from roost.scheduler_driver.observers import Observer
 from roost.scheduler_driver.recorder import StartJournal, recording
 from roost.scheduler_driver.servicer import SchedulerApi, SchedulerServicer
 from roost.scheduler_driver.shell import DeciderShell
-from roost.service.auth.revocations import revoked_by
-from roost.service.auth.tenants import tenant_of_caller
-from roost.service.process.addresses import join
-from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
-from roost.service.rpc.streams import StopSignal
-from roost.service.telemetry.exposition import serve_metrics
-from roost.service.telemetry.logs import get_logger
-from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
-from roost.service.telemetry.tracing import Spans, export_spans
 from roost.v1 import coordinator_pb2_grpc, gossip_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 
 TICK_S: Final = 0.25

@@ -19,6 +19,10 @@ from roost.gossip.gossip_events import GossipEvents
 from roost.gossip.local_worker import LocalWorker
 from roost.gossip.protocol.node import Node
 from roost.gossip.wire.record_format import sidecar_of
+from roost.infra.errors import RemoteError, from_rpc_error
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import open_channel
+from roost.infra.tls import TlsFiles, channel_credentials
 from roost.scheduler_driver.admin.codec import command_to_wire, result_from_wire
 from roost.scheduler_driver.admin.commands import (
     Action,
@@ -32,10 +36,6 @@ from roost.scheduler_driver.admin.commands import (
     UnpinModel,
 )
 from roost.scheduler_driver.admin.streams import CommandIds
-from roost.service.errors import RemoteError, from_rpc_error
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
-from roost.service.tls import TlsFiles, channel_credentials
 from roost.v1 import gossip_pb2, gossip_pb2_grpc
 
 MAX_REMOTE_COMMANDS: Final = 256  # concurrent commands to other sidecars, one connection each: a quarter of the usual file descriptor limit

@@ -16,8 +16,8 @@ from roost.gossip.protocol.events import Event, LeaveCompleted, StreamRequest
 from roost.gossip.protocol.node import Node
 from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.sockets import Sockets
-from roost.service.auth.trusted_network import TrustedNetwork
-from roost.service.process.addresses import stop_listening
+from roost.infra.auth.trusted_network import TrustedNetwork
+from roost.infra.process.addresses import stop_listening
 
 MAX_DRAINED: Final = 1_024  # datagrams read per step, about 1 s of peak traffic; the event loop calls again for the rest
 READ_BYTES: Final = 2_048  # larger than the datagram limit, so that oversized datagrams are detected

@@ -14,11 +14,11 @@ from roost.gossip.protocol.events import (
     SeedsUnreachable,
 )
 from roost.gossip.protocol.node import Node
+from roost.infra.process.addresses import join
+from roost.infra.telemetry.logs import Logger
 from roost.scheduler.inputs import SchedulerInput, Stopping, TimePassed
 from roost.scheduler_driver.shell import DeciderShell
 from roost.scheduler_driver.watchers import ChangeNotifier
-from roost.service.process.addresses import join
-from roost.service.telemetry.logs import Logger
 
 NAME: Final = "this sidecar"
 _WARNING_TRANSITIONS: Final = {MemberTransition.SUSPECTED, MemberTransition.DIED}

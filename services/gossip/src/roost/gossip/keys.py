@@ -13,9 +13,9 @@ from pathlib import Path
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.gossip.wire.keyring import KEY_BYTES, MAX_KEYS, Keyring, key_id
-from roost.service.files import Version, check_private, create_private, replace_file, state_home, version_of
-from roost.service.process.startup import CannotStart
-from roost.service.telemetry.logs import Logger
+from roost.infra.files import Version, check_private, create_private, replace_file, state_home, version_of
+from roost.infra.process.startup import CannotStart
+from roost.infra.telemetry.logs import Logger
 
 MAX_FILE_BYTES = 64 * 1024
 

@@ -13,10 +13,10 @@ from roost.gossip.core.publishing import Publisher
 from roost.gossip.core.records import SidecarRecord, load_of
 from roost.gossip.gossip_events import GossipEvents
 from roost.gossip.protocol.state.hot_state import Load
+from roost.infra.telemetry.logs import Logger
 from roost.scheduler.inputs import LivenessUpdate, Reported
 from roost.scheduler_driver.admin.commands import Action, CommandResult
 from roost.scheduler_driver.admin.streams import CommandIds, WorkerStream
-from roost.service.telemetry.logs import Logger
 
 
 class LocalWorker:

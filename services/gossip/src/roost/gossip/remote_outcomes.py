@@ -8,8 +8,8 @@ from typing import Final
 import grpc
 
 from roost.gossip.command_routing import OtherSidecars
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import open_channel
 from roost.v1 import gossip_pb2, gossip_pb2_grpc, scheduler_pb2
 
 TIMEOUT_S: Final = 2.0

@@ -11,15 +11,15 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.gossip.admin import SidecarAdmin
 from roost.gossip.gossip_events import GossipEvents
 from roost.gossip.local_worker import LocalWorker
+from roost.infra.codec.report_deltas import ReportReader
+from roost.infra.codec.workers import outcome_to_wire
+from roost.infra.rpc.incoming import Incoming
+from roost.infra.rpc.streams import StopSignal, Write, open_writer, stream_tasks
 from roost.scheduler_driver.admin.codec import command_from_wire, command_to_wire, result_from_wire, result_to_wire
 from roost.scheduler_driver.admin.commands import Command
 from roost.scheduler_driver.admin.servicer import AdminServicer
 from roost.scheduler_driver.admin.streams import WorkerMessage, first_report, serve_stream
 from roost.scheduler_driver.stream import watch_interval
-from roost.service.codec.report_deltas import ReportReader
-from roost.service.codec.workers import outcome_to_wire
-from roost.service.rpc.incoming import Incoming
-from roost.service.rpc.streams import StopSignal, Write, open_writer, stream_tasks
 from roost.v1 import coordinator_pb2, gossip_pb2, gossip_pb2_grpc
 
 PublishContext = aio.ServicerContext[gossip_pb2.PublishRequest, gossip_pb2.PublishResponse]
@@ -41,7 +41,7 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
         self._command_timeout_s = command_timeout_s
         self._stop = stop
 
-    async def Publish(  # type: ignore[override]  # a coroutine, not a generator: see `roost.service.rpc.streams`
+    async def Publish(  # type: ignore[override]  # a coroutine, not a generator: see `roost.infra.rpc.streams`
         self, request_iterator: AsyncIterable[gossip_pb2.PublishRequest], context: PublishContext
     ) -> None:
         messages = Incoming(request_iterator, partial(_decode_worker_message, ReportReader()))
@@ -93,7 +93,7 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
     async def GetMembers(self, request: gossip_pb2.GetMembersRequest, context: Context) -> gossip_pb2.GetMembersResponse:
         return self._admin.members_to_wire(self._events.shell.now)
 
-    async def WatchMembers(  # type: ignore[override]  # a coroutine, not a generator: see `roost.service.rpc.streams`
+    async def WatchMembers(  # type: ignore[override]  # a coroutine, not a generator: see `roost.infra.rpc.streams`
         self, request: gossip_pb2.WatchMembersRequest, context: WatchContext
     ) -> None:
         interval_s = watch_interval(request.interval_s)

@@ -13,10 +13,10 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
 from roost.gossip.protocol.config import LAN, SERVING, Address, SwimParameters
 from roost.gossip.sockets import parse_address
+from roost.infra.codec.addresses import check_address
+from roost.infra.process.addresses import is_loopback_host, is_wildcard_address
+from roost.infra.tls import TlsFiles
 from roost.scheduler_driver.settings import SchedulerSettings
-from roost.service.codec.addresses import check_address
-from roost.service.process.addresses import is_loopback_host, is_wildcard_address
-from roost.service.tls import TlsFiles
 
 GOSSIP_PORT = 7946
 MAX_SEEDS = 64

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from roost.gossip.protocol.config import Address
-from roost.service.process.addresses import check_free, family_of, join, reachable_host
-from roost.service.process.startup import CannotStart, PortTaken
+from roost.infra.process.addresses import check_free, family_of, join, reachable_host
+from roost.infra.process.startup import CannotStart, PortTaken
 
 RECEIVE_BUFFER_BYTES = 4 * 2**20  # holds 1 s of a large cluster's traffic during a stall; the kernel may grant less
 BACKLOG = 64

@@ -5,8 +5,8 @@ import os
 import sys
 from collections.abc import Sequence
 
-from roost.service.process.compose_environment import adapt_to_compose
-from roost.service.process.early_signals import prepare_service
+from roost.infra.process.compose_environment import adapt_to_compose
+from roost.infra.process.early_signals import prepare_service
 
 if sys.argv[1:2] == ["prepare"]:
     adapt_to_compose()
@@ -18,11 +18,11 @@ import uvloop
 from roost.cluster.errors import RoostError
 from roost.cluster.gpu_status import GPU_LOST, GPU_NEEDS_BUILD, GpuStatus, describe_device, remedy_for
 from roost.cluster.worker_state import WorkerState
-from roost.service.catalogue_file import CatalogueFile
-from roost.service.process.lifecycle import EXIT_OK, Signals, freeze_after_start, reloading, restart_process, run
-from roost.service.process.startup import CannotStart, refuse_to_start
-from roost.service.settings import command_line, read_settings, warn_of_misspelt
-from roost.service.telemetry.logs import configure, get_logger
+from roost.infra.catalogue_file import CatalogueFile
+from roost.infra.process.lifecycle import EXIT_OK, Signals, freeze_after_start, reloading, restart_process, run
+from roost.infra.process.startup import CannotStart, refuse_to_start
+from roost.infra.settings import command_line, read_settings, warn_of_misspelt
+from roost.infra.telemetry.logs import configure, get_logger
 from roost.worker.app import worker
 from roost.worker.model_files.store.model_store import prepare_models
 from roost.worker.settings import MODELS_VARIABLE, WorkerSettings

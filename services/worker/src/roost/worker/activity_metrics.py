@@ -16,9 +16,9 @@ from roost.cluster.models.replicas import replicas_of
 from roost.cluster.problems import is_overdue
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import WorkerState
-from roost.service.telemetry.collectors import SnapshotGauge
-from roost.service.telemetry.metrics import BoundedLabels
-from roost.service.telemetry.queued import QueuedGauge, QueuedRequest, WaitPlace
+from roost.infra.telemetry.collectors import SnapshotGauge
+from roost.infra.telemetry.metrics import BoundedLabels
+from roost.infra.telemetry.queued import QueuedGauge, QueuedRequest, WaitPlace
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.jobs import Job
 from roost.worker.core.worker_core import WorkerCore

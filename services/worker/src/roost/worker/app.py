@@ -19,17 +19,17 @@ from roost.cluster.models.builtin_models import marked_builtin_catalogue
 from roost.cluster.readiness import READY, READY_SERVICE
 from roost.cluster.replica import model_of
 from roost.cluster.sizes import format_size
-from roost.service.auth.tenants import Tenants
-from roost.service.catalogue_file import CatalogueFile
-from roost.service.process.rollout import take_rollout_mark
-from roost.service.records.sender import RecordSender
-from roost.service.rpc.channels import MAX_FORWARD_BYTES
-from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
-from roost.service.telemetry.exposition import serve_metrics
-from roost.service.telemetry.logs import get_logger
-from roost.service.telemetry.metrics import ServiceMetrics
-from roost.service.telemetry.tracing import export_spans
-from roost.service.weights_ledger import WeightsLedger
+from roost.infra.auth.tenants import Tenants
+from roost.infra.catalogue_file import CatalogueFile
+from roost.infra.process.rollout import take_rollout_mark
+from roost.infra.records.sender import RecordSender
+from roost.infra.rpc.channels import MAX_FORWARD_BYTES
+from roost.infra.rpc.server import RpcServer, ServiceBinding, rpc_server
+from roost.infra.telemetry.exposition import serve_metrics
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.telemetry.metrics import ServiceMetrics
+from roost.infra.telemetry.tracing import export_spans
+from roost.infra.weights_ledger import WeightsLedger
 from roost.v1 import coordinator_pb2, gossip_pb2, worker_pb2, worker_pb2_grpc
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.control.assembly import Surroundings, WorkerModels

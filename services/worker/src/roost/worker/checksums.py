@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from roost.service.files import SHARED, make_folder, write_file
+from roost.infra.files import SHARED, make_folder, write_file
 
 BLOCK_BYTES: Final = 1024 * 1024
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from roost.service.telemetry.metrics import BoundedLabels
+from roost.infra.telemetry.metrics import BoundedLabels
 
 
 class KvCacheMetrics:

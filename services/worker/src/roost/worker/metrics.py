@@ -12,7 +12,7 @@ from roost.cluster.models.tiers import UNMEASURED_RATES, StorageTier
 from roost.cluster.names import PRIORITIES
 from roost.cluster.replica import model_of
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, WorkerState
-from roost.service.telemetry.metrics import MAX_LABELS, BoundedLabels, cache_children
+from roost.infra.telemetry.metrics import MAX_LABELS, BoundedLabels, cache_children
 from roost.worker.activity_metrics import ActivityMetrics
 from roost.worker.core.effects import Grant
 from roost.worker.kv_cache_metrics import KvCacheMetrics

@@ -25,11 +25,11 @@ import structlog
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import RoostError, WorkerUnreachable
 from roost.cluster.values import copy_as
-from roost.service.codec.decisions import request_to_wire
-from roost.service.errors import from_rpc_error
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
-from roost.service.settings import parse_settings
+from roost.infra.codec.decisions import request_to_wire
+from roost.infra.errors import from_rpc_error
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import open_channel
+from roost.infra.settings import parse_settings
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc
 from roost.worker.app import RunningWorker, worker
 from roost.worker.execution.runtime import LoadResult

@@ -12,8 +12,8 @@ from functools import partial
 
 import aiohttp
 
-from roost.service.http.client import ALL_REDIRECTS, HttpClient, parse_url
-from roost.service.http.proxies import proxy_from_environment
+from roost.infra.http.client import ALL_REDIRECTS, HttpClient, parse_url
+from roost.infra.http.proxies import proxy_from_environment
 
 
 class RedirectRefused(aiohttp.ClientError):

@@ -13,11 +13,11 @@ from pydantic_settings import NoDecode, SettingsConfigDict
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
-from roost.service.codec.addresses import check_address
-from roost.service.process.addresses import join, plain_host, reachable_host
-from roost.service.process.memory_limit import container_memory_bytes, model_memory_bytes
-from roost.service.settings import ServiceSettings, parse_size_setting
-from roost.service.tls import TlsFiles
+from roost.infra.codec.addresses import check_address
+from roost.infra.process.addresses import join, plain_host, reachable_host
+from roost.infra.process.memory_limit import container_memory_bytes, model_memory_bytes
+from roost.infra.settings import ServiceSettings, parse_size_setting
+from roost.infra.tls import TlsFiles
 from roost.worker.core.cache.model_cache import PROTECT_S
 from roost.worker.core.concurrency import CPU_SLOTS, MAX_SLOTS
 from roost.worker.engines.command.vllm.cache_server import MIN_LMCACHE_BYTES

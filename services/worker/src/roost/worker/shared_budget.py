@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.sizes import missing_unit, parse_size
-from roost.service.process.memory_limit import (
+from roost.infra.process.memory_limit import (
     SHARED_MEMORY,
     machine_memory_bytes,
     physical_memory_bytes,

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from roost.service.gguf.header import BadGguf, read_header
+from roost.infra.gguf.header import BadGguf, read_header
 from roost.worker.checksums import FileVersion, version_of
 
 SAMPLE_BYTES: Final = 65_536  # of each tensor

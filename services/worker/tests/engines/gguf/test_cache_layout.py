@@ -2,7 +2,7 @@
 
 import pytest
 
-from roost.service.gguf.header import Array, Header
+from roost.infra.gguf.header import Array, Header
 from roost.worker.engines.gguf.cache_layout import layer_caches
 from roost.worker.engines.gguf.memory import estimate_server_memory, kv_cache_bytes, saved_state_bytes
 

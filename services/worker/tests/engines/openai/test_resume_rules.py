@@ -10,8 +10,8 @@ from one_call import generate_on
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import NoCapacity
 from roost.cluster.model_spec import ModelSpec
+from roost.infra.errors import retry_after_s
 from roost.relay.routes import HttpRequest
-from roost.service.errors import retry_after_s
 from roost.worker.engines.interface import GeneratedToken, Resume, Sampling
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.upstream.request_body import UpstreamBody

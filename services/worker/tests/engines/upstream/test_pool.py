@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from roost.service.http.client import HttpClient
+from roost.infra.http.client import HttpClient
 from roost.worker.engines.upstream.pool import BATCH_MAX_PARTS, UNBATCHED_READS, ConnectionPool
 
 

@@ -9,7 +9,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.models.toml_entries import read_model
-from roost.service.gguf.header import read_header
+from roost.infra.gguf.header import read_header
 from roost.worker import checksums
 from roost.worker.model_files.store import model_store
 from roost.worker.model_files.store.validation import read_validated_header

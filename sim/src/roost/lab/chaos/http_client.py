@@ -7,7 +7,7 @@ import aiohttp
 
 from roost.cluster.errors import RoostError
 from roost.gateway.text_client import Token
-from roost.service.http.client import HttpClient
+from roost.infra.http.client import HttpClient
 
 
 class HttpRequestFailed(RoostError):

@@ -12,8 +12,8 @@ import aiohttp
 from roost.cli.local.process_specs import COORDINATOR, ETCD_MODULE, ProcessSpec
 from roost.client.client import RoostClient
 from roost.cluster.errors import RoostError
-from roost.service.health_call import check_health
-from roost.service.http.client import HttpClient
+from roost.infra.health_call import check_health
+from roost.infra.http.client import HttpClient
 
 HOST: Final = "127.0.0.1"
 SCHEDULER: Final = "roost.v1.Scheduler"  # health service that only the leader reports as serving

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 import grpc
 
-from roost.service.files import Version, version_of
-from roost.service.tls import TlsFiles
+from roost.infra.files import Version, version_of
+from roost.infra.tls import TlsFiles
 
 CAPACITY = 64  # channels to keep open; the least recently used are closed first
 _SETTLED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)

@@ -15,10 +15,10 @@ from roost.cluster.errors import NotLeading, ServerStopping
 from roost.cluster.worker_state import MAX_FAILURE_TEXT
 from roost.flow.config import REACH_TIMEOUT_S, SCHEDULER_FAILOVER_S
 from roost.flow.schedulers import SchedulerPool, Target
-from roost.service.auth.callers import delegation_metadata
-from roost.service.errors import DETAILS_KEY, from_rpc_error
-from roost.service.rpc.tls_diagnosis import diagnose_tls
-from roost.service.tls import TlsFiles
+from roost.infra.auth.callers import delegation_metadata
+from roost.infra.errors import DETAILS_KEY, from_rpc_error
+from roost.infra.rpc.tls_diagnosis import diagnose_tls
+from roost.infra.tls import TlsFiles
 
 TRY_NEXT_ERRORS = (ServerStopping, NotLeading)  # errors specific to one scheduler; another may accept the request
 READ_ATTEMPT_TIMEOUT_S = 1.0  # a scheduler serves a read in milliseconds, or tens of ms with thousands of workers

@@ -17,15 +17,15 @@ import grpc
 from roost.client.transport.channels import CannotConnect, ChannelCache, NotAsked, connect
 from roost.cluster.reach import DIAL_OUT, RELAY
 from roost.flow.schedulers import Target
-from roost.service.auth.callers import caller_from_certificate
-from roost.service.auth.revocations import revoked_by
-from roost.service.auth.roles import Role
-from roost.service.errors import from_rpc_error
-from roost.service.rpc.channels import CONNECT_TIMEOUT_S
-from roost.service.rpc.dial_out import dial
-from roost.service.rpc.h2.client.channel import NativeChannel, client_context
-from roost.service.rpc.h2.client.connection import ClientConnection
-from roost.service.tls import TlsFiles
+from roost.infra.auth.callers import caller_from_certificate
+from roost.infra.auth.revocations import revoked_by
+from roost.infra.auth.roles import Role
+from roost.infra.errors import from_rpc_error
+from roost.infra.rpc.channels import CONNECT_TIMEOUT_S
+from roost.infra.rpc.dial_out import dial
+from roost.infra.rpc.h2.client.channel import NativeChannel, client_context
+from roost.infra.rpc.h2.client.connection import ClientConnection
+from roost.infra.tls import TlsFiles
 from roost.v1.coordinator_pb2 import DialOutRequest, DialOutResponse
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
 

@@ -14,9 +14,9 @@ import grpc
 
 from roost.client.transport.channels import ChannelCache
 from roost.flow.schedulers import SchedulerPool, Target
-from roost.service.auth.revocations import PeerCertificate, peer_certificate, revoked_by
-from roost.service.rpc.tls_diagnosis import certificate_at
-from roost.service.tls import TlsFiles
+from roost.infra.auth.revocations import PeerCertificate, peer_certificate, revoked_by
+from roost.infra.rpc.tls_diagnosis import certificate_at
+from roost.infra.tls import TlsFiles
 from roost.v1.scheduler_pb2 import PLANE_CENTRAL, GetRevocationRequest
 from roost.v1.scheduler_pb2_grpc import SchedulerStub
 

@@ -19,9 +19,9 @@ from roost.client.transport.revoked_workers import RevokedWorkers
 from roost.cluster.reach import DIRECT, UNREACHABLE, has_no_address
 from roost.flow.config import REACH_TIMEOUT_S
 from roost.flow.schedulers import Target
-from roost.service.auth.callers import worker_named_in
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.tls_diagnosis import diagnose_tls
+from roost.infra.auth.callers import worker_named_in
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.tls_diagnosis import diagnose_tls
 lazy from roost.client.transport.dialled_workers import DialledWorkers
 
 HEAD_START_S: Final = 0.5  # of the direct connection

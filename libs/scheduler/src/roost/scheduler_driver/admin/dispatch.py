@@ -10,10 +10,10 @@ from typing import Final
 
 from roost.cluster.errors import NoCapacity, RoostError
 from roost.cluster.replica import ModelOrReplica, as_replica, log_fields
+from roost.infra.telemetry.logs import Logger
 from roost.scheduler.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect, RerouteEffect
 from roost.scheduler_driver.admin.commands import Action, LoadModel, ReadModelAhead, RerouteRequests, UnloadModel
 from roost.scheduler_driver.admin.operations import CommandRouter
-from roost.service.telemetry.logs import Logger
 
 MAX_PENDING_COMMANDS: Final = 64  # each worker loads 1 model at a time; queued requests trigger a dropped load again
 _EVENT_PREFIXES: Final = {LoadEffect: "load", RerouteEffect: "hand_on", MigrateEffect: "move", ReadAheadEffect: "read_ahead"}

@@ -18,6 +18,9 @@ from roost.cluster.names import check_model_name, check_worker_name
 from roost.cluster.replica import model_of
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import Liveness
+from roost.infra.auth.callers import caller_name
+from roost.infra.errors import status_of
+from roost.infra.telemetry.logs import Logger
 from roost.scheduler.forecast.forecaster import Forecast
 from roost.scheduler.load_targets import LoadRequest, LoadTargets, load_targets, unsized_gpu_workers
 from roost.scheduler.plans.background import COOLDOWN_S, MAX_PER_MINUTE, Proposal
@@ -27,9 +30,6 @@ from roost.scheduler.replacements import last_replicas, next_replacements, repli
 from roost.scheduler_driver.admin.commands import Action, CommandResult, Drain, LoadModel, UnloadModel, UnpinModel
 from roost.scheduler_driver.metrics import CommandMetrics
 from roost.scheduler_driver.shell import DeciderShell
-from roost.service.auth.callers import caller_name
-from roost.service.errors import status_of
-from roost.service.telemetry.logs import Logger
 
 REPORT_WAIT_S: Final = 2.0  # for a worker's report of a model that it has just loaded
 

@@ -3,9 +3,9 @@
 import grpc
 from grpc import aio
 
+from roost.infra.auth.callers import check_worker_identity
 from roost.scheduler_driver.admin.codec import drain_from_wire, forecast_to_wire, load_request_from_wire, outcomes_to_wire, planned_to_wire
 from roost.scheduler_driver.admin.operations import Operations
-from roost.service.auth.callers import check_worker_identity
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc
 
 UnpinContext = aio.ServicerContext[coordinator_pb2.UnpinModelRequest, coordinator_pb2.UnpinModelResponse]

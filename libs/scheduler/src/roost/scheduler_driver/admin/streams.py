@@ -10,10 +10,10 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError, WorkerUnreachable
 from roost.cluster.worker_state import WorkerState
+from roost.infra.auth.callers import check_worker_identity
+from roost.infra.rpc.incoming import Incoming
+from roost.infra.rpc.streams import StopSignal, Write, stream_tasks
 from roost.scheduler_driver.admin.commands import Action, Cancel, Command, CommandResult, UnloadModel
-from roost.service.auth.callers import check_worker_identity
-from roost.service.rpc.incoming import Incoming
-from roost.service.rpc.streams import StopSignal, Write, stream_tasks
 
 MAX_COMMANDS: Final = 64  # a worker runs 1 load at a time, so a longer queue indicates a caller stuck in a loop
 FIRST_REPORT_S: Final = 10.0  # a worker sends its first report as soon as it connects

@@ -10,7 +10,7 @@ from roost.cluster.config_entries import FAILED, MODEL, ConfigEntry
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.values import attributes
 from roost.coordinator.admin.subscribers import WORKER, Subscribers
-from roost.service.versioned_rows import VersionedRows
+from roost.infra.versioned_rows import VersionedRows
 
 _STORED: Final = ("kind", "name", "settings_json", "details_json", "updated_at", "updated_by")
 

@@ -39,11 +39,11 @@ from roost.coordinator.admin.stored import EntryId, Stored
 from roost.coordinator.admin.subscribers import GATEWAY, NAME_GATEWAYS_S, WORKER, ConfigSubscriber, Subscribers
 from roost.coordinator.admin.validation import WriteRules
 from roost.coordinator.lease.leadership import Leadership
+from roost.infra.auth.tenants import Tenants
+from roost.infra.catalogue_file import truncate_names
+from roost.infra.config.key_history import key_digest
+from roost.infra.telemetry.logs import get_logger
 from roost.scheduler_driver.catalogue import SchedulerCatalogue
-from roost.service.auth.tenants import Tenants
-from roost.service.catalogue_file import truncate_names
-from roost.service.config.key_history import key_digest
-from roost.service.telemetry.logs import get_logger
 from roost.v1.admin_pb2 import DescribeModelResponse, WorkerQuery
 lazy from roost.coordinator.database import entries, gateways  # SQLAlchemy takes 0.2 s to import
 lazy from roost.coordinator.database.backup import Restored, restore

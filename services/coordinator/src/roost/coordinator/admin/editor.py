@@ -24,10 +24,10 @@ from roost.coordinator.admin.served_edits import check_keeps_a_worker, is_served
 from roost.coordinator.admin.stored import EntryId, Stored
 from roost.coordinator.admin.subscribers import GATEWAY, NAME_GATEWAYS_S, REMEMBER_S, WORKER
 from roost.coordinator.admin.uploads import Uploads
-from roost.service.auth.api_keys import new_key
-from roost.service.catalogue_file import truncate_names
-from roost.service.config.codec import entry_to_wire
-from roost.service.telemetry.logs import get_logger
+from roost.infra.auth.api_keys import new_key
+from roost.infra.catalogue_file import truncate_names
+from roost.infra.config.codec import entry_to_wire
+from roost.infra.telemetry.logs import get_logger
 from roost.v1.admin_pb2 import WorkerQuery
 
 CONFIRM_S: Final = 5.0  # how long a write waits for the subscribers

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from roost.cluster.values import Table
-from roost.service.versioned_rows import VersionedRows
+from roost.infra.versioned_rows import VersionedRows
 
 KEPT_CHANGES: Final = 5  # of each model
 

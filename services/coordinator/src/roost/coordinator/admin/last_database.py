@@ -6,8 +6,8 @@ from typing import Final
 
 from roost.cluster.errors import DatabaseUnavailable
 from roost.cluster.lineage import Lineage
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
-from roost.service.telemetry.logs import get_logger
+from roost.infra.files import PRIVATE_FOLDER, make_folder, replace_file
+from roost.infra.telemetry.logs import get_logger
 
 FILE: Final = "database.json"
 VERSION: Final = 1

@@ -17,10 +17,10 @@ from roost.coordinator.admin.config import ClusterConfig
 from roost.coordinator.admin.last_database import WrongDatabase
 from roost.coordinator.admin.servicer import Context
 from roost.coordinator.lease.leadership import Leadership
-from roost.service.auth.callers import caller, check_worker_identity
-from roost.service.auth.roles import Role
-from roost.service.records.queries import MAX_LAST_USES, REPORT_RUNNING_S, restrict
-from roost.service.times import DAY_S, LAST_TIME_S
+from roost.infra.auth.callers import caller, check_worker_identity
+from roost.infra.auth.roles import Role
+from roost.infra.records.queries import MAX_LAST_USES, REPORT_RUNNING_S, restrict
+from roost.infra.times import DAY_S, LAST_TIME_S
 from roost.v1 import records_pb2 as wire
 from roost.v1 import records_pb2_grpc
 lazy from roost.coordinator.database import entries, record_reads, record_writes  # SQLAlchemy takes 0.2 s to import

@@ -8,7 +8,7 @@ from roost.cluster.config_entries import MODEL, ConfigEntry
 from roost.cluster.errors import ChangeRefused
 from roost.cluster.values import attributes
 from roost.coordinator.admin.subscribers import WORKER, ConfigSubscriber, Subscribers
-from roost.service.catalogue_file import truncate_names
+from roost.infra.catalogue_file import truncate_names
 from roost.v1 import admin_pb2
 
 ANSWER_S: Final = 5.0

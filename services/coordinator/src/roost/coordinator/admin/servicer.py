@@ -24,16 +24,16 @@ from roost.coordinator.admin.editor import INSPECT_S, INSPECTORS, ConfigEditor
 from roost.coordinator.admin.stored import kept_revocations, unchecked_keys
 from roost.coordinator.admin.subscribers import GATEWAY, WORKER
 from roost.coordinator.admin.uploads import Uploads
-from roost.service.auth.callers import caller
-from roost.service.auth.roles import Role
-from roost.service.catalogue_file import truncate_names
-from roost.service.config.codec import entry_to_wire
-from roost.service.config.upload_folder import PIECE_BYTES
-from roost.service.files import PRIVATE_FOLDER, make_folder
-from roost.service.records.queries import MAX_RUNNING_LISTED, restrict
-from roost.service.rpc.incoming import Incoming
-from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
-from roost.service.weights_ledger import WeightsLedger
+from roost.infra.auth.callers import caller
+from roost.infra.auth.roles import Role
+from roost.infra.catalogue_file import truncate_names
+from roost.infra.config.codec import entry_to_wire
+from roost.infra.config.upload_folder import PIECE_BYTES
+from roost.infra.files import PRIVATE_FOLDER, make_folder
+from roost.infra.records.queries import MAX_RUNNING_LISTED, restrict
+from roost.infra.rpc.incoming import Incoming
+from roost.infra.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
+from roost.infra.weights_ledger import WeightsLedger
 from roost.v1 import admin_pb2 as wire
 from roost.v1 import admin_pb2_grpc
 from roost.v1.records_pb2 import RecordFilter

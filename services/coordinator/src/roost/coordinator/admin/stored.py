@@ -7,8 +7,8 @@ from typing import NamedTuple
 from roost.cluster.config_entries import GROUP, TENANT, ConfigEntry, check_kind
 from roost.cluster.errors import InvalidField
 from roost.cluster.lineage import Lineage
-from roost.service.auth.tenants import Tenants
-from roost.service.catalogue_file import truncate_names
+from roost.infra.auth.tenants import Tenants
+from roost.infra.catalogue_file import truncate_names
 
 EntryId = tuple[str, str]  # kind and name
 

@@ -14,10 +14,10 @@ from roost.cluster.lineage import Lineage
 from roost.cluster.values import attributes
 from roost.coordinator.admin.turns import next_turn
 from roost.coordinator.admin.withdrawn_entries import WithdrawnEntries
-from roost.service.auth.callers import caller, check_worker_identity
-from roost.service.auth.roles import Role
-from roost.service.config.codec import change_from_wire
-from roost.service.rpc.streams import Write
+from roost.infra.auth.callers import caller, check_worker_identity
+from roost.infra.auth.roles import Role
+from roost.infra.config.codec import change_from_wire
+from roost.infra.rpc.streams import Write
 from roost.v1 import admin_pb2
 from roost.v1.admin_pb2 import WatchConfigRequest, WatchConfigResponse, WorkerAnswer, WorkerQuery
 

@@ -20,12 +20,12 @@ from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.models.sources import UPLOAD
 from roost.cluster.sizes import format_size
-from roost.service.catalogue_file import truncate_names
-from roost.service.config.upload_folder import MANIFEST, PIECE_BYTES, manifest_of, upload_id, uploads_in, whole_files
-from roost.service.files import PRIVATE_FOLDER, locked, make_folder, replace_file
-from roost.service.rpc.streams import Write
-from roost.service.telemetry.logs import get_logger
-from roost.service.times import DAY_S
+from roost.infra.catalogue_file import truncate_names
+from roost.infra.config.upload_folder import MANIFEST, PIECE_BYTES, manifest_of, upload_id, uploads_in, whole_files
+from roost.infra.files import PRIVATE_FOLDER, locked, make_folder, replace_file
+from roost.infra.rpc.streams import Write
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.times import DAY_S
 from roost.v1.admin_pb2 import DownloadFileResponse, ListUploadsResponse, UploadedFile
 from roost.v1.worker_pb2 import CopyFileResponse, FileHeader
 

@@ -15,9 +15,9 @@ from roost.cluster.models.distribution import NothingToOverride, Overlay, check_
 from roost.cluster.models.toml_entries import normalized_group, normalized_model, size_warnings
 from roost.cluster.names import check_model_name, check_worker_name, nearest_names
 from roost.coordinator.admin.stored import EntryId, Stored
-from roost.service.auth.api_keys import normalized_key, read_key
-from roost.service.auth.tenants import MAX_TENANTS, OTHERS, normalized_tenant, parse_limits
-from roost.service.times import parse_time
+from roost.infra.auth.api_keys import normalized_key, read_key
+from roost.infra.auth.tenants import MAX_TENANTS, OTHERS, normalized_tenant, parse_limits
+from roost.infra.times import parse_time
 
 MAX_KEYS: Final = 50_000
 MAX_ROLE_BYTES: Final = 14_000_000  # of the entries that a worker or a gateway receives in one message

@@ -19,8 +19,8 @@ from roost.coordinator.database.migrations import migrate
 from roost.coordinator.database.postgresql import PostgresServer
 from roost.coordinator.database.schema import NewerSchema
 from roost.coordinator.database.sqlite_file import SqliteFile, is_damage
-from roost.service.files import PRIVATE_FOLDER, make_folder
-from roost.service.process.startup import CannotStart
+from roost.infra.files import PRIVATE_FOLDER, make_folder
+from roost.infra.process.startup import CannotStart
 
 THREADS: Final = 4
 LOCK_TIMEOUT_S: Final = 10

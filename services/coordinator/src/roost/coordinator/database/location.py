@@ -9,7 +9,7 @@ from sqlalchemy.exc import ArgumentError
 lazy from psycopg import ProgrammingError  # takes 0.1 s to import, and SQLite does not need it
 lazy from psycopg.conninfo import conninfo_to_dict
 
-from roost.service.process.startup import CannotStart
+from roost.infra.process.startup import CannotStart
 
 SETTING: Final = "database (--database, ROOST_COORDINATOR_DATABASE)"
 _DRIVER: Final = "postgresql+psycopg"

@@ -7,7 +7,7 @@ from sqlalchemy import BigInteger, ColumnElement, Connection, Table, bindparam, 
 
 from roost.cluster.errors import InvalidField
 from roost.coordinator.database.schema import COUNTS, HAS_WAITED, IS_NOT_OK, KEY_TOKENS, MODEL_EVENTS, REQUESTS, USAGE
-from roost.service.records.queries import GROUPS, NOT_FAILED, periods_of
+from roost.infra.records.queries import GROUPS, NOT_FAILED, periods_of
 from roost.v1 import records_pb2 as wire
 
 PAGE_RECORDS: Final = 2000

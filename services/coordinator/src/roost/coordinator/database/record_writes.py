@@ -11,9 +11,9 @@ from sqlalchemy import Connection, Table, Text, select
 from roost.coordinator.database.running_records import forget
 from roost.coordinator.database.schema import KEY_TOKENS, MODEL_EVENTS, REQUESTS, RUNNING, SOURCES
 from roost.coordinator.database.totals import Row, add_totals, insert_into
-from roost.service.errors import MAX_TEXT_BYTES
-from roost.service.records.queries import periods_of
-from roost.service.times import DAY_S
+from roost.infra.errors import MAX_TEXT_BYTES
+from roost.infra.records.queries import periods_of
+from roost.infra.times import DAY_S
 from roost.v1.records_pb2 import ModelEvent, RecordBatch
 
 MAX_TEXT: Final = 300

@@ -8,7 +8,7 @@ from roost.cluster.config_entries import KEY, ConfigEntry
 from roost.cluster.lineage import UNKNOWN
 from roost.coordinator.admin.stored import Stored
 from roost.coordinator.database.schema import ENTRIES, REVOKED_KEYS
-from roost.service.config.key_history import key_digest
+from roost.infra.config.key_history import key_digest
 
 
 def revoked_digests(connection: Connection) -> set[str]:

@@ -11,7 +11,7 @@ from typing import Final
 from sqlalchemy import URL, Engine, create_engine, event
 
 from roost.coordinator.database.location import network_file_system
-from roost.service.files import PRIVATE_FOLDER, make_folder, open_file
+from roost.infra.files import PRIVATE_FOLDER, make_folder, open_file
 
 MIN_FREE_BYTES: Final = 100_000  # about what one transaction needs
 _ENDINGS: Final = ("-wal", "-shm", "")

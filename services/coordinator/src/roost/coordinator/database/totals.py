@@ -9,7 +9,7 @@ from sqlalchemy import Connection, Table
 from sqlalchemy.dialects import postgresql, sqlite
 
 from roost.coordinator.database.schema import COUNTS, KEY_TOKENS, USAGE
-from roost.service.records.queries import GROUPS, NOT_FAILED, periods_of_start
+from roost.infra.records.queries import GROUPS, NOT_FAILED, periods_of_start
 
 _SUMMED: Final = (*COUNTS, "busy_s")
 

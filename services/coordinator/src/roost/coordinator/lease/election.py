@@ -20,9 +20,9 @@ from typing import Final
 import grpc
 
 from roost.coordinator.lease.leadership import Leadership
-from roost.service.rpc.channels import open_channel
-from roost.service.telemetry.logs import get_logger
-from roost.service.tls import TlsFiles
+from roost.infra.rpc.channels import open_channel
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.tls import TlsFiles
 from roost.v1 import etcd_pb2, etcd_pb2_grpc
 
 KEY: Final = b"/roost/leader"  # the default of --etcd-key

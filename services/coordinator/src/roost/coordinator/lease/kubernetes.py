@@ -21,10 +21,10 @@ lazy import aiohttp
 
 from roost.cluster.values import Table, table
 from roost.coordinator.lease.leadership import Leadership
-from roost.service.process.addresses import join
-from roost.service.process.startup import CannotStart
-from roost.service.telemetry.logs import get_logger
-lazy from roost.service.http.client import HttpClient
+from roost.infra.process.addresses import join
+from roost.infra.process.startup import CannotStart
+from roost.infra.telemetry.logs import get_logger
+lazy from roost.infra.http.client import HttpClient
 
 LEASE_S: Final = 8  # how long followers wait for a silent leader
 MARGIN_S: Final = 0.5  # the leader steps down this much early, for in-flight decisions and clock drift

@@ -8,9 +8,9 @@ from roost.cluster.config_entries import KEY, TENANT, parse_settings
 from roost.flow.schedulers import parse_schedulers
 from roost.gateway.admin.running import RunningRequests
 from roost.gateway.settings import GatewaySettings
-from roost.service.auth.api_keys import KeyRing
-from roost.service.auth.tenants import Tenants
-from roost.service.config.follower import ConfigFollower, default_state_dir
+from roost.infra.auth.api_keys import KeyRing
+from roost.infra.auth.tenants import Tenants
+from roost.infra.config.follower import ConfigFollower, default_state_dir
 from roost.v1 import admin_pb2
 
 

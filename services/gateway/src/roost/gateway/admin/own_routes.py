@@ -12,11 +12,11 @@ from roost.gateway.admin.bodies import Json, body_of, limit_of, text_of
 from roost.gateway.admin.running import RunningRequests
 from roost.gateway.http.errors import ApiError
 from roost.gateway.models.limits import ModelLimits
-from roost.service.auth.audit import Audit
-from roost.service.auth.callers import caller
-from roost.service.auth.roles import Role
-from roost.service.errors import RemoteError
-from roost.service.records.queries import restrict
+from roost.infra.auth.audit import Audit
+from roost.infra.auth.callers import caller
+from roost.infra.auth.roles import Role
+from roost.infra.errors import RemoteError
+from roost.infra.records.queries import restrict
 from roost.v1 import admin_pb2 as wire
 from roost.v1.records_pb2 import RecordFilter
 

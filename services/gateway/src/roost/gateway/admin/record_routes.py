@@ -13,8 +13,8 @@ from roost.cluster.models.toml_entries import check_keys
 from roost.cluster.quantities import parse_count, parse_duration
 from roost.console.admin_relay import AdminCall
 from roost.gateway.admin.bodies import Json
-from roost.service.records.queries import restrict
-from roost.service.times import past_time
+from roost.infra.records.queries import restrict
+from roost.infra.times import past_time
 from roost.v1 import records_pb2 as wire
 
 OWN_RECORDS: Final = ("usage", "requests", "quota")

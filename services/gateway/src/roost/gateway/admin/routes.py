@@ -20,9 +20,9 @@ from roost.gateway.admin.own_routes import OwnRoutes
 from roost.gateway.admin.record_routes import OWN_RECORDS, RecordRoutes
 from roost.gateway.admin.worker_routes import WorkerRoutes
 from roost.gateway.http.errors import ApiError, api_error_of
-from roost.service.auth.audit import Audit
-from roost.service.auth.roles import Role
-from roost.service.config.codec import entry_json
+from roost.infra.auth.audit import Audit
+from roost.infra.auth.roles import Role
+from roost.infra.config.codec import entry_json
 
 _KINDS: Final = {f"{kind}s": kind for kind in KINDS}
 _FOR_ANY_KEY: Final = {*(("GET", path) for path in (*OWN_RECORDS, "running", "account")), ("POST", "cancel")}

@@ -7,8 +7,8 @@ from roost.cluster.errors import RequestCancelled
 from roost.flow.stream_events import Phase
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import WAITING, ServedRequest
-from roost.service.records.queries import MAX_RUNNING_LISTED, holder_of
-from roost.service.telemetry.logs import get_logger
+from roost.infra.records.queries import MAX_RUNNING_LISTED, holder_of
+from roost.infra.telemetry.logs import get_logger
 from roost.v1 import admin_pb2 as wire
 from roost.v1.records_pb2 import RecordFilter
 

@@ -31,14 +31,14 @@ from roost.gateway.translation.anthropic import anthropic_handlers
 from roost.gateway.translation.ollama import ollama_handlers
 from roost.gateway.translation.ollama_management import ModelManager, management_handlers
 from roost.gateway.translation.responses import responses_handlers
+from roost.infra.auth.callers import Caller, caller, certified_caller, parse_bearer_token
+from roost.infra.auth.guard import AccessConfig
+from roost.infra.auth.roles import roles_for
+from roost.infra.auth.tokens import PREFIX
+from roost.infra.process.addresses import join
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.telemetry.tracing import enter_trace
 from roost.relay.routes import ROUTES, Route, find_route
-from roost.service.auth.callers import Caller, caller, certified_caller, parse_bearer_token
-from roost.service.auth.guard import AccessConfig
-from roost.service.auth.roles import roles_for
-from roost.service.auth.tokens import PREFIX
-from roost.service.process.addresses import join
-from roost.service.telemetry.logs import get_logger
-from roost.service.telemetry.tracing import enter_trace
 
 HEALTH_PATHS: Final = ("/", "/health", "/healthz", "/v2/health/live", "/v2/health/ready")
 ADMIN_PATH: Final = "/admin/v1/"

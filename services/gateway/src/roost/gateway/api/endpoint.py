@@ -30,9 +30,9 @@ from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.reporting import early_result_of
 from roost.gateway.translation.idle_events import IdleEvents, idle_events_for
 from roost.gateway.translation.ollama_management import BLOBS_PATH
+from roost.infra.process.request_memory import clear_tracebacks
+from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import find_route
-from roost.service.process.request_memory import clear_tracebacks
-from roost.service.telemetry.logs import get_logger
 
 ACCOUNTING_BYTES: Final = 65_536  # a body's memory is counted in steps of this size
 _NO_BUFFERING: Final = [(b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]

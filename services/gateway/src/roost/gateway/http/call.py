@@ -20,7 +20,7 @@ from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
 from roost.flow.stream_events import Phase, Progress
 from roost.gateway.router.messages import Event
-from roost.service.process.slices import collect_in_slices
+from roost.infra.process.slices import collect_in_slices
 
 RawHeaders = list[tuple[bytes, bytes]]
 

@@ -25,9 +25,9 @@ from roost.cluster.errors import (
     UnknownModel,
 )
 from roost.cluster.names import MAX_MODEL_NAME
+from roost.infra.errors import MAX_TEXT_BYTES, RemoteError, message_for_caller, retry_after_s, status_of, truncate_utf8
 from roost.relay.routes import MISSING_ROUTE_STATUSES
 from roost.relay.sse import write_event
-from roost.service.errors import MAX_TEXT_BYTES, RemoteError, message_for_caller, retry_after_s, status_of, truncate_utf8
 
 CONTEXT_EXCEEDED: Final = "context_length_exceeded"
 _INVALID: Final = "invalid_request_error"

@@ -10,7 +10,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from roost.cluster.errors import NotAllowed
 from roost.gateway.http.call import header
-from roost.service.auth.host_header import is_public_name
+from roost.infra.auth.host_header import is_public_name
 
 # Pages on localhost, and desktop apps. A remote site cannot have such an origin.
 _LOCAL_ORIGIN: Final = re.compile(

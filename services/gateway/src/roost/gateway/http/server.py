@@ -13,12 +13,12 @@ from starlette.types import ASGIApp, Scope
 from uvicorn._types import ASGISendEvent
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
-from roost.service.auth.callers import certificate_names
-from roost.service.auth.revocations import RevokedCertificates, drop_when_revoked, revoked_by
-from roost.service.process.addresses import check_free, family_of, join, stop_listening
-from roost.service.process.startup import PortTaken
-from roost.service.rpc.server_tls import server_context
-from roost.service.tls import TlsFiles
+from roost.infra.auth.callers import certificate_names
+from roost.infra.auth.revocations import RevokedCertificates, drop_when_revoked, revoked_by
+from roost.infra.process.addresses import check_free, family_of, join, stop_listening
+from roost.infra.process.startup import PortTaken
+from roost.infra.rpc.server_tls import server_context
+from roost.infra.tls import TlsFiles
 
 MAX_BUFFERED_BYTES: Final = 16 * 1024  # larger writes go straight to the transport, so that it can apply backpressure
 BACKLOG: Final = 4096  # 1,000 clients may connect at once

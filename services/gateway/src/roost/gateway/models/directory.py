@@ -14,8 +14,8 @@ from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.models.groups import GROUP, MAX_MEMBERS, ModelGroup, members_of
 from roost.cluster.names import canonical_name, names_by_alias, spelled
 from roost.gateway.router.messages import Forward
+from roost.infra.process.slices import collect_in_slices
 from roost.relay.json_fields import split_object
-from roost.service.process.slices import collect_in_slices
 
 REFRESH_S: Final = 5.0
 FIRST_LIST_S: Final = 1.0  # how long a request waits for a new list

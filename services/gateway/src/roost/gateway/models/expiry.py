@@ -8,8 +8,8 @@ from typing import Final
 from roost.cluster.errors import NoCapacity, RoostError
 from roost.gateway.models.limits import ModelLimits
 from roost.gateway.router.router import Router
-from roost.service.auth.callers import caller_label
-from roost.service.telemetry.logs import get_logger
+from roost.infra.auth.callers import caller_label
+from roost.infra.telemetry.logs import get_logger
 
 MAX_PENDING: Final = 1_024  # calls that outlive their requests
 RETRY_S: Final = 1.0

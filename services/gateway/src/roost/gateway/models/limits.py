@@ -10,10 +10,10 @@ from typing import Final
 from roost.client import ModelSnapshot
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.gateway.models.directory import ModelDirectory
-from roost.service.auth.api_keys import KeyRing
-from roost.service.auth.callers import caller
-from roost.service.catalogue_file import truncate_names
-from roost.service.process.slices import collect_in_slices
+from roost.infra.auth.api_keys import KeyRing
+from roost.infra.auth.callers import caller
+from roost.infra.catalogue_file import truncate_names
+from roost.infra.process.slices import collect_in_slices
 
 RECENT_S: Final = 1.0  # a list of this age may admit a request, but not reject it
 

@@ -12,8 +12,8 @@ from roost.cluster.errors import InvalidField
 from roost.flow.known_workers import KnownWorker
 from roost.gateway.models.directory import DirectoryEntry, ModelDirectory
 from roost.gateway.router.router import Router
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
-from roost.service.telemetry.logs import get_logger
+from roost.infra.files import PRIVATE_FOLDER, make_folder, replace_file
+from roost.infra.telemetry.logs import get_logger
 
 HEADER: Final = b"roost routes 1\n"  # _Routes follows, as JSON
 SAVE_S: Final = 0.5  # between checks for a change

@@ -16,14 +16,14 @@ import grpc
 
 from roost.client.transport.channels import CannotConnect, connect
 from roost.client.transport.worker_channels import ProbeResult, WorkerChannels
-from roost.service.peer_network import address_for_client, is_on_peer_network
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import CONNECT_TIMEOUT_S, open_channel
-from roost.service.rpc.h2.client.channel import open_native_channel
-from roost.service.rpc.outbox import StreamOutbox
-from roost.service.rpc.streams import PeerGone, Write
-from roost.service.telemetry.logs import get_logger
-from roost.service.tls import TlsFiles
+from roost.infra.peer_network import address_for_client, is_on_peer_network
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import CONNECT_TIMEOUT_S, open_channel
+from roost.infra.rpc.h2.client.channel import open_native_channel
+from roost.infra.rpc.outbox import StreamOutbox
+from roost.infra.rpc.streams import PeerGone, Write
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.tls import TlsFiles
 from roost.v1.gateway_hub_pb2 import GatewayRoster, LinkRequest, LinkResponse, PeerQuery, PeerReply, WorkerProbe
 from roost.v1.gateway_hub_pb2_grpc import GatewayHubStub
 

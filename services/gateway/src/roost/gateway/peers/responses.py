@@ -16,7 +16,7 @@ from typing import Final
 from roost.gateway.http.errors import ApiError
 from roost.gateway.peers.links import HubLinks
 from roost.gateway.peers.response_store import BLOCK_BYTES, BODY, DIGEST_BYTES, Blocks, ResponseDigests, ResponseStore, cut, digest_of
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.v1.gateway_hub_pb2 import PeerQuery, PeerReply, StoredLookup, StoredManifest
 
 MAX_ID_LENGTH: Final = 1024  # longer ids are not sent to other gateways

@@ -11,8 +11,8 @@ from typing import Final
 
 from roost.cluster.errors import TenantLimit
 from roost.gateway.peers.links import HubLink, HubLinks
-from roost.service.auth.tenants import Tenants
-from roost.service.errors import from_refusal
+from roost.infra.auth.tenants import Tenants
+from roost.infra.errors import from_refusal
 from roost.v1.gateway_hub_pb2 import LinkRequest, TenantClaim
 
 CLAIM_TIMEOUT_S: Final = 2.0  # only the first requests wait this long for a frozen coordinator

@@ -5,9 +5,9 @@ from collections import Counter
 from collections.abc import Iterable
 
 from roost.cluster.errors import QuotaExceeded
-from roost.service.auth.api_keys import ApiKey
-from roost.service.records.queries import periods_of, periods_of_start
-from roost.service.times import DAY_S
+from roost.infra.auth.api_keys import ApiKey
+from roost.infra.records.queries import periods_of, periods_of_start
+from roost.infra.times import DAY_S
 from roost.v1.records_pb2 import RecordedRequest
 
 Period = tuple[str, str]  # a key, and a day or month

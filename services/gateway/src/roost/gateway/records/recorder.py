@@ -17,15 +17,15 @@ from roost.cluster.errors import QuotaExceeded
 from roost.cluster.lineage import Lineage
 from roost.gateway.records.meter import Used, combined
 from roost.gateway.records.quotas import Period, TokenTotals
-from roost.service.auth.api_keys import KeyRing
-from roost.service.auth.callers import Caller
-from roost.service.auth.tenants import OTHERS
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
-from roost.service.records.queries import GAVE_UP, holder_of
-from roost.service.records.sender import TICK_S, RecordSender
-from roost.service.telemetry.logs import get_logger
-from roost.service.telemetry.metrics import BoundedLabels, cache_children
-from roost.service.tls import TlsFiles
+from roost.infra.auth.api_keys import KeyRing
+from roost.infra.auth.callers import Caller
+from roost.infra.auth.tenants import OTHERS
+from roost.infra.files import PRIVATE_FOLDER, make_folder, replace_file
+from roost.infra.records.queries import GAVE_UP, holder_of
+from roost.infra.records.sender import TICK_S, RecordSender
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.telemetry.metrics import BoundedLabels, cache_children
+from roost.infra.tls import TlsFiles
 from roost.v1.records_pb2 import AddRecordsRequest, AddRecordsResponse, KeyTokens
 
 HEADER: Final = b"roost key totals 1\n"  # a serialized AddRecordsResponse follows

@@ -19,10 +19,10 @@ from roost.cluster.errors import (
 from roost.flow.stream_events import Phase, Progress
 from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.requests.request import NAME, GatewayLimits, ServedRequest, interrupt_of_call, is_call_interrupted
-from roost.service.auth.callers import caller
-from roost.service.auth.tenants import tenant_of_caller
-from roost.service.process.request_memory import RequestMemory
-from roost.service.rpc.interceptors import Behaviour, Context, WrappingInterceptor
+from roost.infra.auth.callers import caller
+from roost.infra.auth.tenants import tenant_of_caller
+from roost.infra.process.request_memory import RequestMemory
+from roost.infra.rpc.interceptors import Behaviour, Context, WrappingInterceptor
 
 RETRY_S: Final = 1.0  # retry delay when full; capacity frees up as soon as any request ends
 BACKGROUND_SHARE: Final = 0.5  # of the requests and their memory; above this, background requests are rejected

@@ -7,10 +7,10 @@ from typing import Final
 from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.requests.generations import Generations
-from roost.service.auth.api_keys import KeyRing
-from roost.service.records.queries import REPORT_RUNNING_S
-from roost.service.telemetry.metrics import GAUGES_EVERY_S, OTHER
-from roost.service.telemetry.queued import QueuedRequest, WaitPlace
+from roost.infra.auth.api_keys import KeyRing
+from roost.infra.records.queries import REPORT_RUNNING_S
+from roost.infra.telemetry.metrics import GAUGES_EVERY_S, OTHER
+from roost.infra.telemetry.queued import QueuedRequest, WaitPlace
 
 LIST_RETRY_S: Final = 5.0
 

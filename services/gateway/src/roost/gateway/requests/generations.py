@@ -36,11 +36,11 @@ from roost.gateway.requests.key_checks import KeyChecks
 from roost.gateway.requests.reporting import RequestReporter
 from roost.gateway.requests.request import WAITING, GatewayEvent, GatewayLimits, GatewayRequest, ServedRequest
 from roost.gateway.router.router import Router
+from roost.infra.auth.callers import caller_label
+from roost.infra.auth.tenants import Tenants, owner_of, tenant_of_caller
+from roost.infra.errors import status_of
+from roost.infra.records.queries import GAVE_UP
 from roost.relay.routes import HttpChunk, is_translated
-from roost.service.auth.callers import caller_label
-from roost.service.auth.tenants import Tenants, owner_of, tenant_of_caller
-from roost.service.errors import status_of
-from roost.service.records.queries import GAVE_UP
 
 
 class Generations:

@@ -5,9 +5,9 @@ from typing import Final
 
 from roost.flow.stream_events import Completed
 from roost.gateway.router.messages import Event, RouteOptions
+from roost.infra.telemetry.tracing import OpenSpan, Spans
 from roost.relay import routes
 from roost.relay.routes import HttpChunk
-from roost.service.telemetry.tracing import OpenSpan, Spans
 
 PROVIDER: Final = "roost"
 _OPERATIONS: Final = {

@@ -8,8 +8,8 @@ from roost.flow.stream_events import Accepted, Phase, Progress
 from roost.gateway.models.limits import ModelLimits
 from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.router.messages import Event, Scheduled
+from roost.infra.auth.callers import Caller
 from roost.relay.routes import HttpChunk
-from roost.service.auth.callers import Caller
 
 Events = AsyncGenerator[Event | HttpChunk]
 

@@ -18,11 +18,11 @@ from roost.gateway.metrics import GatewayMetrics, is_failure
 from roost.gateway.records.meter import OutputRates, after
 from roost.gateway.records.recorder import EndedRun, RequestRecorder, RunningMark, joined_run, runs_of_call
 from roost.gateway.requests.request import ServedRequest
-from roost.service.auth.tenants import tenant_of_caller
-from roost.service.records.queries import GATEWAY_LOST, GAVE_UP, NOT_FAILED, REPORT_RUNNING_S
-from roost.service.telemetry.logs import get_logger
-from roost.service.telemetry.metrics import OTHER
-from roost.service.telemetry.tracing import Spans, trace_id
+from roost.infra.auth.tenants import tenant_of_caller
+from roost.infra.records.queries import GATEWAY_LOST, GAVE_UP, NOT_FAILED, REPORT_RUNNING_S
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.telemetry.metrics import OTHER
+from roost.infra.telemetry.tracing import Spans, trace_id
 
 EARLY_REPORT_S: Final = 0.1  # between two reports out of turn, each of which costs the database a transaction
 _UNANSWERED: Final = (GAVE_UP, CallTimedOut.reason.lower())

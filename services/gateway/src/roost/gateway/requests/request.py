@@ -17,10 +17,10 @@ from roost.gateway.records.meter import Meter
 from roost.gateway.records.recorder import EndedRun, RunningMark, runs_of_call
 from roost.gateway.requests.inference_span import InferenceSpan, begin_inference_span
 from roost.gateway.router.messages import Event, Forward, RouteOptions, Scheduled
+from roost.infra.auth.callers import caller
+from roost.infra.errors import MAX_TEXT_BYTES, truncate_utf8
+from roost.infra.telemetry.tracing import OpenSpan, Spans, trace_id, traceparent
 from roost.relay.routes import MISSING_ROUTE_STATUSES, HttpChunk, HttpRequest
-from roost.service.auth.callers import caller
-from roost.service.errors import MAX_TEXT_BYTES, truncate_utf8
-from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, traceparent
 
 NAME: Final = "the gateway"
 WAITING: Final = "waiting"  # for a worker

@@ -23,9 +23,9 @@ from roost.flow.stream_events import (
     Timings,
     Usage,
 )
+from roost.infra.codec.workers import CACHE_RESULT_OF
 from roost.relay.routes import HttpChunk, HttpRequest
 from roost.relay.stream_rules import Mobility, mobility_of
-from roost.service.codec.workers import CACHE_RESULT_OF
 from roost.v1 import worker_pb2
 
 MAX_INT32: Final = 2**31 - 1

@@ -32,10 +32,10 @@ from roost.flow.stream_events import Completed, ResumePolicy
 from roost.gateway.router.messages import Event, Forward, RouteOptions, envelope_of
 from roost.gateway.router.run import GenerationRun
 from roost.gateway.router.schedule_stream import PendingSchedule, ScheduleStreams
+from roost.infra.codec.decisions import request_to_wire
+from roost.infra.peer_network import address_for_client
+from roost.infra.tls import TlsFiles
 from roost.relay.routes import HttpChunk, input_bytes_of
-from roost.service.codec.decisions import request_to_wire
-from roost.service.peer_network import address_for_client
-from roost.service.tls import TlsFiles
 from roost.v1 import scheduler_pb2, worker_pb2
 from roost.v1.scheduler_pb2_grpc import SchedulerStub
 from roost.v1.worker_pb2_grpc import WorkerStub

@@ -28,13 +28,13 @@ from roost.flow.worker_failures import FailureKind, failure_kind_of
 from roost.gateway.router.failover_check import DeadlineTimer, FailoverCheck
 from roost.gateway.router.messages import Event, Forward, Scheduled, attempt_to_wire, event_from_wire
 from roost.gateway.router.schedule_stream import PendingSchedule
+from roost.infra.auth.revocations import PeerCertificate
+from roost.infra.errors import RemoteError, from_rpc_error, retry_after_s
+from roost.infra.rpc.channels import HEARTBEATS_KEY
 from roost.relay.routes import HttpChunk
 from roost.relay.stream_rules import Mobility
-from roost.service.auth.revocations import PeerCertificate
-from roost.service.errors import RemoteError, from_rpc_error, retry_after_s
-from roost.service.rpc.channels import HEARTBEATS_KEY
 from roost.v1 import worker_pb2
-lazy from roost.service.rpc.h2.client.connection import ClientConnection  # the library alone is installed without ngh2
+lazy from roost.infra.rpc.h2.client.connection import ClientConnection  # the library alone is installed without ngh2
 
 GRACE_S = 0.5  # added to the gRPC deadline, so that the flow's own timer fires first
 LAG_S: Final = 0.1  # a timer this late means that this process was paused, not that the peer was silent

@@ -22,8 +22,8 @@ from roost.flow.config import REACH_TIMEOUT_S
 from roost.flow.events import Decided, SchedulerRejected, Unreachable
 from roost.flow.schedulers import Target
 from roost.flow.stream_events import Phase, Progress
-from roost.service.errors import from_refusal
-from roost.service.peer_network import is_on_peer_network
+from roost.infra.errors import from_refusal
+from roost.infra.peer_network import is_on_peer_network
 from roost.v1 import scheduler_pb2
 from roost.v1.scheduler_pb2_grpc import SchedulerStub
 

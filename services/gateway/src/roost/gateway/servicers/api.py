@@ -26,10 +26,10 @@ from roost.gateway.translation.grpc_request import (
     embedding_fields,
     rerank_fields,
 )
+from roost.infra.process.slices import collect_in_slices
 from roost.relay import llama_fields
 from roost.relay.json_fields import Fields, join_object, raw, split_object, value_of
 from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, COUNTED_REQUEST, EMBEDDINGS, RERANK, TOKENIZE, Route
-from roost.service.process.slices import collect_in_slices
 
 SERVICE: Final = "roost.api.v1.Inference"
 PAGE: Final = 1_000

@@ -21,8 +21,8 @@ from roost.gateway.requests.reporting import early_result_of
 from roost.gateway.translation.from_chat import error_of, read_full_response
 from roost.gateway.translation.grpc_request import Request
 from roost.gateway.translation.grpc_response import GrpcResponseWriter
+from roost.infra.telemetry.tracing import enter_trace
 from roost.relay.routes import CHAT, WARNING_HEADER, Route
-from roost.service.telemetry.tracing import enter_trace
 
 PROTOCOL: Final = "grpc"
 MAX_SESSION_CHARACTERS: Final = 256

@@ -28,8 +28,8 @@ from roost.gateway.servicers.triton_tensors import (
     text_response,
 )
 from roost.gateway.translation.grpc_request import body_of, completion_fields
+from roost.infra.auth.callers import authenticated_operator
 from roost.relay.routes import COMPLETIONS
-from roost.service.auth.callers import authenticated_operator
 from roost.v1 import open_inference_pb2 as wire
 from roost.v1.open_inference_pb2_grpc import GRPCInferenceServiceServicer
 

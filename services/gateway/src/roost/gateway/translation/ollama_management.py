@@ -24,8 +24,8 @@ from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.translation import ollama_models
 from roost.gateway.translation.ollama_request import OllamaBody
 from roost.gateway.translation.to_chat import decode_body
-from roost.service.auth.callers import caller
-from roost.service.auth.roles import Role
+from roost.infra.auth.callers import caller
+from roost.infra.auth.roles import Role
 from roost.v1.admin_pb2 import DescribeModelResponse
 
 NDJSON: Final = (b"content-type", b"application/x-ndjson")

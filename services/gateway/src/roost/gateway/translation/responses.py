@@ -25,10 +25,10 @@ from roost.gateway.translation.idle_events import IdleResponseEvents
 from roost.gateway.translation.responses_conversation import NOT_STORED, ResponsesTurn, start_turn
 from roost.gateway.translation.responses_from_chat import ResponseBuilder
 from roost.gateway.translation.responses_to_chat import RESPONSES_NAMES, echoed_fields, needs_rearranging, translate_request
+from roost.infra.auth.tenants import owner_of_caller
+from roost.infra.process.request_memory import RequestMemory
 from roost.relay.json_fields import is_set, split_object, value_of
 from roost.relay.routes import CHAT, RESPONSES
-from roost.service.auth.tenants import owner_of_caller
-from roost.service.process.request_memory import RequestMemory
 
 TRANSLATE_FOR_S: Final = 60.0  # after a model's server lacked the route
 MAX_TRANSLATED_MODELS: Final = 4096

@@ -35,12 +35,12 @@ from roost.gossip.core.records import (
     WorkerRecord,
 )
 from roost.gossip.protocol.state.cold_state import MAX_COLD_VALUE_BYTES
-from roost.service.codec.addresses import check_addresses
-from roost.service.codec.catalogue import catalogue_model_from_wire, catalogue_model_to_wire
-from roost.service.codec.conversations import conversation_from_wire, conversation_to_wire
-from roost.service.codec.memory_pools import footprint_to_wire, pool_from_wire, pool_to_wire
-from roost.service.codec.storage import rates_from_wire, rates_to_wire, stored_model_from_wire, stored_model_to_wire
-from roost.service.codec.workers import (
+from roost.infra.codec.addresses import check_addresses
+from roost.infra.codec.catalogue import catalogue_model_from_wire, catalogue_model_to_wire
+from roost.infra.codec.conversations import conversation_from_wire, conversation_to_wire
+from roost.infra.codec.memory_pools import footprint_to_wire, pool_from_wire, pool_to_wire
+from roost.infra.codec.storage import rates_from_wire, rates_to_wire, stored_model_from_wire, stored_model_to_wire
+from roost.infra.codec.workers import (
     GPU_SOURCE_OF,
     GPU_SOURCES,
     PHASES,

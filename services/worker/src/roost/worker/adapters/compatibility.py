@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from roost.service.gguf.header import Header
+from roost.infra.gguf.header import Header
 
 _A, _B = ".lora_a", ".lora_b"
 _TRANSPOSED: Final = "token_embd.weight"  # llama.cpp stores this tensor's adapter the other way round

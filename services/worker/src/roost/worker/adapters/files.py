@@ -9,7 +9,7 @@ from typing import Final
 from roost.cluster.errors import ModelLoadFailed, message_of
 from roost.cluster.model_spec import OPENAI, AdapterFile, ModelSpec
 from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository
-from roost.service.gguf.header import BadGguf, Header, read_header, shards_of
+from roost.infra.gguf.header import BadGguf, Header, read_header, shards_of
 from roost.worker.adapters.compatibility import why_mismatched, why_not_adapter
 from roost.worker.checksums import FileVersion, short_digest, version_of
 from roost.worker.engines.command.command_line import revision_of

@@ -18,7 +18,7 @@ from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
 from roost.cluster.worker_state import CacheResult
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.adapters.files import AdapterFiles
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.effects import STATE_CHANGED, ReportChange

@@ -12,9 +12,9 @@ from roost.cluster.catalogue import LiveCatalogue, ModelSpec
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import COMMAND, OPENAI, engine_kind
-from roost.service.process.cpu_limit import model_threads
-from roost.service.telemetry.logs import get_logger
-from roost.service.weights_ledger import WeightsLedger
+from roost.infra.process.cpu_limit import model_threads
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.weights_ledger import WeightsLedger
 from roost.v1 import messages_pb2
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.adapters.files import AdapterFiles

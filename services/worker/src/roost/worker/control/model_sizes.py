@@ -14,8 +14,8 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.model_spec import COMMAND, LLAMACPP
 from roost.cluster.models.sources import former_source
-from roost.service.files import make_folder
-from roost.service.telemetry.logs import get_logger
+from roost.infra.files import make_folder
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.checksums import short_digest
 from roost.worker.core.cache.peaks import HEADROOM, MemoryPeaks
 from roost.worker.engines.command.presets import BATCHING_PARALLEL

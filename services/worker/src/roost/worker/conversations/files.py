@@ -15,7 +15,7 @@ from typing import Final
 
 from zlib_ng import zlib_ng
 
-from roost.service.files import lock_now
+from roost.infra.files import lock_now
 from roost.worker.byte_chunks import CHUNK_BYTES
 
 STALE_S: Final = 60.0  # a younger folder without a lock may be one that another worker has just made

@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 from roost.cluster.prefix import COPY_SHARE, MAX_KEEP_S, MIN_COPY_S, MIN_SAVED_TOKENS, SAVED_FOR_S
 from roost.cluster.replica import Replica
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.conversations.archive import VERSION, ConversationArchive, Index, archive_root, remove_expired
 from roost.worker.conversations.disk_speed import DiskSpeed
 from roost.worker.conversations.eviction import Newcomer, choose_victims, needed_by

@@ -17,12 +17,12 @@ from roost.cluster.errors import InvalidField, NoCapacity, RoostError, StateGone
 from roost.cluster.names import check_model_name
 from roost.cluster.prefix import MIN_COPY_S, TOKEN_BYTES
 from roost.cluster.reach import NO_INBOUND
-from roost.service.codec.conversations import conversation_from_wire, conversation_to_wire
-from roost.service.errors import from_rpc_error
-from roost.service.peer_network import address_for_worker
-from roost.service.rpc.channels import open_channel
-from roost.service.telemetry.logs import get_logger
-from roost.service.tls import TlsFiles
+from roost.infra.codec.conversations import conversation_from_wire, conversation_to_wire
+from roost.infra.errors import from_rpc_error
+from roost.infra.peer_network import address_for_worker
+from roost.infra.rpc.channels import open_channel
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.tls import TlsFiles
 from roost.v1 import messages_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed

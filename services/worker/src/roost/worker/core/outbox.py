@@ -7,7 +7,7 @@ from roost.worker.core.effects import Effect
 from roost.worker.core.jobs import Job
 
 MAX_DECISION_ID = 128  # characters; the limit in a report
-UNCONFIRMED_S = 30.0  # exceeds the 25 s needed to detect a dead connection (`roost.service.rpc.channels`), during which writes may be lost
+UNCONFIRMED_S = 30.0  # exceeds the 25 s needed to detect a dead connection (`roost.infra.rpc.channels`), during which writes may be lost
 
 
 class Outcomes:

@@ -8,7 +8,7 @@ from typing import Protocol, TypeGuard, cast
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.in_process.response import respond
 from roost.worker.engines.interface import (
     Engine,

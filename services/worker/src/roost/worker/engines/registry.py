@@ -5,7 +5,7 @@ from pkgutil import resolve_name
 
 from roost.cluster.errors import message_of
 from roost.cluster.model_spec import engine_kind, engine_names
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.interface import Engine
 

@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
 from roost.cluster.errors import EngineFailed
+from roost.infra.telemetry.logs import get_logger
 from roost.relay.json_fields import join_object, raw, split_object
 from roost.relay.routes import HttpRequest, Task, paths_of
 from roost.relay.stream_rules import Continues
-from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.interface import Exported, Finished, KvCache, Paused, Resume
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.continuation import begun_message

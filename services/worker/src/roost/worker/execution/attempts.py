@@ -22,8 +22,8 @@ from roost.cluster.errors import (
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.flow.stream_events import FinishReason
+from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import HttpChunk
-from roost.service.telemetry.logs import get_logger
 from roost.worker.context.overflow import is_cache_full
 from roost.worker.context.request_fit import RequestFit, error_for_client, message_of_response, response_for_client
 from roost.worker.core.cache.residency import Cause

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver

@@ -12,11 +12,11 @@ import grpc
 
 from roost.cluster.errors import StateGone
 from roost.cluster.reach import NO_INBOUND
-from roost.service.errors import from_rpc_error
-from roost.service.peer_network import address_for_worker
-from roost.service.rpc.channels import open_channel
-from roost.service.telemetry.logs import get_logger
-from roost.service.tls import TlsFiles
+from roost.infra.errors import from_rpc_error
+from roost.infra.peer_network import address_for_worker
+from roost.infra.rpc.channels import open_channel
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.tls import TlsFiles
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc, worker_pb2, worker_pb2_grpc
 from roost.worker.core.kv_store import KV_TTL_S, KvStore
 from roost.worker.engines.interface import KvCache

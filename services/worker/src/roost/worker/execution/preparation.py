@@ -11,8 +11,8 @@ from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
+from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import CHAT
-from roost.service.telemetry.logs import get_logger
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver

@@ -8,9 +8,9 @@ from roost.cluster.errors import (
 )
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.cluster.worker_state import PromptCacheUse
+from roost.infra.telemetry.logs import get_logger
 from roost.relay.prompt_reuse import PromptReuse
 from roost.relay.routes import MISSING_ROUTE_STATUSES, HttpChunk, is_translated
-from roost.service.telemetry.logs import get_logger
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.interface import (

@@ -6,7 +6,7 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from roost.service.gguf.header import MAGIC
+from roost.infra.gguf.header import MAGIC
 
 BLOCKS: Final = 8  # some for each of several GPUs
 WIDTH: Final = 256

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.gpu_status import GPU_LOST, GPU_READY, GpuStatus, remedy_for
 from roost.cluster.model_spec import GpuSetup
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.gpu.devices import GpuUnreadable, setup_on
 from roost.worker.gpu.discovery import FoundGpus, find_gpus
 from roost.worker.gpu.monitor import GpuMonitor

@@ -14,7 +14,7 @@ from typing import Final
 import psutil
 
 from roost.cluster.memory.pools import HOST, MemoryPool
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.gpu.devices import HEADROOM, GpuReader, GpuSample, GpuUnreadable
 

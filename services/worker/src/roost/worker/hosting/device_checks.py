@@ -9,7 +9,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.gpu_status import ON_CPU, ON_GPU, ON_UNKNOWN, lost_gpu_error
 from roost.cluster.model_spec import engine_kind
 from roost.cluster.replica import Replica
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.residency import Residency
 from roost.worker.engines import boundary

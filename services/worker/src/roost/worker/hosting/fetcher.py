@@ -12,7 +12,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed, NoCapacity, RoostError
 from roost.cluster.memory.pools import Holding
 from roost.cluster.replica import Replica
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.effects import Effect, StartFetch, StartLoad, StopFetch
 from roost.worker.core.tiers import ModelFiles

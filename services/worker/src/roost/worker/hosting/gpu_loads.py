@@ -13,7 +13,7 @@ from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
 from roost.cluster.model_spec import GpuSetup, ModelSpec
 from roost.cluster.replica import Replica, log_fields
 from roost.cluster.sizes import format_size
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.memory.resizer import GpuPressure
 from roost.worker.engines.command.declaration import sleeping_host_bytes

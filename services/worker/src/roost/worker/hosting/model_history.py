@@ -8,7 +8,7 @@ from typing import Final
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.redaction import without_secrets
 from roost.cluster.replica import Replica, log_fields
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.core.cache.residency import Cause, Residency
 from roost.worker.metrics import WorkerMetrics

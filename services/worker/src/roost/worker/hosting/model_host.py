@@ -12,7 +12,7 @@ from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
 from roost.cluster.replica import Replica, log_fields
 from roost.cluster.worker_state import CacheResult
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.conversations.store import MAX_UNLOAD_SAVE_S
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.effects import Close, Effect, StartLoad

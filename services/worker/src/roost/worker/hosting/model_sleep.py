@@ -8,7 +8,7 @@ from functools import partial
 
 from roost.cluster.errors import EngineFailed
 from roost.cluster.replica import log_fields
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause, Residency
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary

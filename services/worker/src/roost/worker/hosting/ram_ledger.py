@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.replica import from_wire_name, to_wire_name
-from roost.service.process.cgroups import read_text
+from roost.infra.process.cgroups import read_text
 from roost.worker.core.cache.ram_division import HeldModel, RamClaims, Use, WaitingLoad
 from roost.worker.engines.process.inherited_locks import INHERITED_LOCKS
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final, get_args
 
 from roost.cluster.errors import ModelLoadFailed
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.cache.shared_ram import RamPlace
 from roost.worker.core.effects import Effect

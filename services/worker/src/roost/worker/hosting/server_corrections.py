@@ -1,7 +1,7 @@
 """Pass what a vLLM or SGLang server says about its start on to its recipe."""
 
 from roost.cluster.replica import Replica, log_fields
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency
 from roost.worker.engines.logs import ModelLogs

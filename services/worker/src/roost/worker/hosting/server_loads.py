@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.replica import Replica, log_fields
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.worker_core import WorkerCore
 from roost.worker.engines import boundary

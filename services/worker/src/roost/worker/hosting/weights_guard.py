@@ -13,9 +13,9 @@ from roost.cluster.models.hub_pin import HubPin
 from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository
 from roost.cluster.models.weights import LocalWeights, WeightsId, WeightsRecord, WeightsVerdict, entry_digest, judge
 from roost.cluster.replica import Replica
-from roost.service.telemetry.logs import get_logger
-from roost.service.versioned_rows import VersionedRows
-from roost.service.weights_ledger import WeightsLedger
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.versioned_rows import VersionedRows
+from roost.infra.weights_ledger import WeightsLedger
 from roost.worker.model_files.store.paths import has_files
 from roost.worker.model_files.weights_reader import WeightsReader, downloads_itself, named_path
 from roost.worker.recipes.entry_changes import ChangeStage, EntryChanges

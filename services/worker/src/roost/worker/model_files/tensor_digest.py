@@ -12,7 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from roost.service.gguf.header import BadGguf, read_header
+from roost.infra.gguf.header import BadGguf, read_header
 from roost.worker.checksums import FileVersion, version_of
 
 SAMPLE_BYTES: Final = 16_384

@@ -13,7 +13,7 @@ from roost.cluster.errors import RoostError
 from roost.cluster.models.hub_pin import COMMIT, HubPin, at_commit, is_commit
 from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository
 from roost.cluster.models.weights import WeightsId
-from roost.service.gguf.header import shards_of
+from roost.infra.gguf.header import shards_of
 from roost.worker.checksums import noted_sha256, short_digest
 from roost.worker.engines.command.command_line import revision_of, takes_revision, template_of
 from roost.worker.model_files.download.hub_access import is_offline

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.differences import differences, with_live_settings
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from roost.cluster.model_spec import AdapterFile, ModelSpec
 from roost.cluster.models.auto_size import AutoSize
-from roost.service.gguf.header import Header
+from roost.infra.gguf.header import Header
 from roost.worker.checksums import FileVersion
 from roost.worker.engines.command.families.hub_model import HubModel
 from roost.worker.engines.context import MemoryUse

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.model_spec import COMMAND, ModelSpec
-from roost.service.gguf.header import THINKING, TOOL_USE_TEMPLATE, TOOLS, BadGguf, find_template, read_header, read_shape, shards_of
+from roost.infra.gguf.header import THINKING, TOOL_USE_TEMPLATE, TOOLS, BadGguf, find_template, read_header, read_shape, shards_of
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MAX_LAYERS
 from roost.worker.engines.gguf.companions import draft_of, projector_of

@@ -9,7 +9,7 @@ from itertools import chain, repeat, zip_longest
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.service.gguf.header import Header
+from roost.infra.gguf.header import Header
 from roost.worker.engines.gguf.memory import FLOAT_BYTES, layer_cache_bytes, mtp_layer_bytes, mtp_token_bytes
 from roost.worker.engines.gguf.pooling import takes_whole_inputs
 from roost.worker.engines.gguf.settings import (

@@ -11,7 +11,7 @@ from typing import Final
 from roost.cluster.memory.pools import Footprint
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, GpuSetup, ModelSpec
 from roost.cluster.models.gpu_flags import GpuFlags, gpu_flags_of, parallel_flags_of
-from roost.service.gguf.header import BadGguf
+from roost.infra.gguf.header import BadGguf
 from roost.worker.engines.command.command_line import preset_of, reserves_gpu_memory
 from roost.worker.engines.gguf.memory import ALL_LAYERS
 from roost.worker.engines.gguf.settings import stated_layers

@@ -9,8 +9,8 @@ from roost.cluster.catalogue import LiveCatalogue
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, AdapterFile, ModelSpec
 from roost.cluster.models.differences import differences
 from roost.cluster.replica import ModelOrReplica, Replica, as_replica, model_of
-from roost.service.files import Version, version_of
-from roost.service.telemetry.logs import get_logger
+from roost.infra.files import Version, version_of
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.memory.options import ModelOptions, RunOption
 from roost.worker.engines.command.families.hub_model import HubModel

@@ -5,7 +5,7 @@ from typing import Any, Protocol
 
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import ModelSpec
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.gguf.installed import has_llama_cpp
 from roost.worker.model_files.store.model_store import ModelStore

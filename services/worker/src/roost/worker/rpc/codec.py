@@ -16,12 +16,12 @@ from roost.cluster.names import check_priority, check_worker_name
 from roost.cluster.prefix import NO_HASHES, PromptHashes, TextBytes
 from roost.cluster.replica import victims_from_wire
 from roost.flow.stream_events import FinishReason, Phase, Progress, ResumePolicy
+from roost.infra.auth.callers import Caller, caller
+from roost.infra.auth.tenants import MAX_TENANTS, MAX_WEIGHT, MAY_ACT_FOR_TENANTS, MIN_WEIGHT, Tenants, owner_of, verified_owner
+from roost.infra.codec.decisions import stated_owner
+from roost.infra.codec.workers import CACHE_RESULTS
+from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import HttpChunk, HttpRequest
-from roost.service.auth.callers import Caller, caller
-from roost.service.auth.tenants import MAX_TENANTS, MAX_WEIGHT, MAY_ACT_FOR_TENANTS, MIN_WEIGHT, Tenants, owner_of, verified_owner
-from roost.service.codec.decisions import stated_owner
-from roost.service.codec.workers import CACHE_RESULTS
-from roost.service.telemetry.logs import get_logger
 from roost.v1 import worker_pb2
 from roost.worker.requests.generation import (
     NOTHING_GENERATED,

@@ -14,8 +14,8 @@ from typing import Final
 import grpc
 
 from roost.cluster.errors import HandedOver, NoCapacity, Preempted, ReaderStalled, RoostError, StaleAttempt
+from roost.infra.telemetry.logs import get_logger
 from roost.relay.stream_rules import Mobility, mobility_of
-from roost.service.telemetry.logs import get_logger
 from roost.v1 import worker_pb2
 from roost.worker.core.admission.fence import Fence
 from roost.worker.core.effects import Preempt

@@ -11,12 +11,12 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
+from roost.infra.auth.callers import caller_name
+from roost.infra.codec.catalogue import catalogue_model_to_wire
+from roost.infra.codec.workers import CACHE_RESULTS, model_to_wire, state_to_wire
+from roost.infra.process.request_memory import RequestMemory
+from roost.infra.telemetry.tracing import Spans
 from roost.scheduler_driver.admin.codec import grace_from_wire
-from roost.service.auth.callers import caller_name
-from roost.service.codec.catalogue import catalogue_model_to_wire
-from roost.service.codec.workers import CACHE_RESULTS, model_to_wire, state_to_wire
-from roost.service.process.request_memory import RequestMemory
-from roost.service.telemetry.tracing import Spans
 from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.control.log_reader import LogReader
 from roost.worker.control.schedulers.reporter import Reporter

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from roost.cluster.errors import RoostError
-from roost.service.telemetry.tracing import Spans
+from roost.infra.telemetry.tracing import Spans
 from roost.v1 import worker_pb2
 from roost.worker.requests.generation import GenerationRequest
 

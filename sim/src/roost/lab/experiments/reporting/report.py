@@ -11,9 +11,9 @@ from typing import Any
 
 import matplotlib as mpl
 
+from roost.infra.version import installed_version
 from roost.lab.experiments.reporting.result import ExperimentResult, Table
 from roost.lab.experiments.run_spec import Setup
-from roost.service.version import installed_version
 
 mpl.use("agg")  # headless backend; must be set before importing pyplot
 

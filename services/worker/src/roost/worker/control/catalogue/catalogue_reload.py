@@ -8,9 +8,9 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ChangeRefused, ModelLoadFailed
-from roost.service.catalogue_file import CatalogueChanges, CatalogueFile, truncate_names
-from roost.service.process.startup import CannotStart
-from roost.service.telemetry.logs import get_logger
+from roost.infra.catalogue_file import CatalogueChanges, CatalogueFile, truncate_names
+from roost.infra.process.startup import CannotStart
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.control.catalogue.reconciler import Reconciler
 from roost.worker.driver import EffectDriver
 from roost.worker.recipes.entry_changes import EntryChanges

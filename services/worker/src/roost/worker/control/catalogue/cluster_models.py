@@ -17,10 +17,10 @@ from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_choice import quantizations
 from roost.cluster.models.sources import hub_file, normalize_entry
 from roost.cluster.redaction import without_secrets
-from roost.service.catalogue_file import CatalogueFile
-from roost.service.config.codec import entry_from_wire
-from roost.service.config.follower import ConfigFollower, default_state_dir
-from roost.service.process.slices import collect_in_slices
+from roost.infra.catalogue_file import CatalogueFile
+from roost.infra.config.codec import entry_from_wire
+from roost.infra.config.follower import ConfigFollower, default_state_dir
+from roost.infra.process.slices import collect_in_slices
 from roost.v1 import admin_pb2
 from roost.worker.control.catalogue.catalogue_reload import CatalogueReload
 from roost.worker.control.catalogue.entry_check import EntryCheck

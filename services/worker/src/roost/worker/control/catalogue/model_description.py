@@ -9,8 +9,8 @@ from typing import Any, Final
 from roost.cluster import config_entries
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.models.overrides import FOUND, IN_FILE, SET, settings_of
-from roost.service.catalogue_file import CatalogueFile
-from roost.service.gguf.file_types import stated_quantization
+from roost.infra.catalogue_file import CatalogueFile
+from roost.infra.gguf.file_types import stated_quantization
 from roost.v1 import admin_pb2
 from roost.worker.control.catalogue.server_command import command_parts
 from roost.worker.engines.command.families.parsers import reasoning_args

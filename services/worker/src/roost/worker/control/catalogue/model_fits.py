@@ -12,7 +12,7 @@ from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec, may_have_http_server
 from roost.cluster.models.sources import is_fetched, is_hub_repository
 from roost.cluster.replica import Replica
-from roost.service.gguf.header import BadGguf
+from roost.infra.gguf.header import BadGguf
 from roost.v1 import admin_pb2
 from roost.worker.control.catalogue.source_headers import SourceHeaders
 from roost.worker.core.cache.model_cache import ModelCache

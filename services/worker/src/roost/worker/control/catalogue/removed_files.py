@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.v1 import admin_pb2
 from roost.worker.model_files.store.removal import Deleted, delete_files, files_only_of
 

@@ -11,7 +11,7 @@ from typing import Final
 from roost.cluster.errors import message_of
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.sources import file_name, projector_sources
-from roost.service.gguf.header import MAGIC, BadGguf, read_header, shards_of
+from roost.infra.gguf.header import MAGIC, BadGguf, read_header, shards_of
 from roost.worker.engines.command.families.hub_model import HubModel
 from roost.worker.engines.gguf.companions import projector_of
 from roost.worker.model_files.download.hub_access import Uninspected

@@ -16,8 +16,8 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.config_entries import MODEL
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.weights import WeightsRecord
-from roost.service.rpc.channels import open_channel
-from roost.service.weights_ledger import WeightsLedger, record_from_wire, record_to_wire
+from roost.infra.rpc.channels import open_channel
+from roost.infra.weights_ledger import WeightsLedger, record_from_wire, record_to_wire
 from roost.v1 import weights_pb2, weights_pb2_grpc
 from roost.worker.control.catalogue.cluster_models import ClusterEntries
 from roost.worker.execution.kv_transfer import SchedulerLink

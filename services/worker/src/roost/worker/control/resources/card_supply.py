@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.v1.messages_pb2 import WorkerLoadReport
 from roost.v1.scheduler_pb2 import GetClusterStateRequest
 from roost.worker.recipes.facts import Machine

@@ -6,8 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from roost.service.files import SHARED, make_folder, replace_file
-from roost.service.telemetry.logs import get_logger
+from roost.infra.files import SHARED, make_folder, replace_file
+from roost.infra.telemetry.logs import get_logger
 
 
 def read_measured(file: Path) -> dict[str, Any]:

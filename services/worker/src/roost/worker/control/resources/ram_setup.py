@@ -4,16 +4,16 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from roost.cluster.sizes import format_size
-from roost.service.process.deployment import deployment
-from roost.service.process.memory_limit import (
+from roost.infra.process.deployment import deployment
+from roost.infra.process.memory_limit import (
     containers_memory_bytes,
     machine_memory_bytes,
     physical_memory_bytes,
     shared_memory_bytes,
     virtual_machine,
 )
-from roost.service.process.startup import CannotStart
-from roost.service.telemetry.logs import get_logger
+from roost.infra.process.startup import CannotStart
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.hosting.ram_ledger import RamLedger
 from roost.worker.recipes.memory_remedy import RamSetup
 from roost.worker.settings import WorkerSettings

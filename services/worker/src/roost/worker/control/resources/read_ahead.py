@@ -11,7 +11,7 @@ from typing import Final
 import psutil
 
 from roost.cluster.model_spec import ModelSpec
-from roost.service.process.memory_limit import machine_memory_bytes
+from roost.infra.process.memory_limit import machine_memory_bytes
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.effects import Effect, ExpectLoad, ReportChange

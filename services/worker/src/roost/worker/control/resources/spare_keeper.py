@@ -7,7 +7,7 @@ from typing import Final
 
 from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.effects import STATE_CHANGED, Close, Effect, ReportChange, StartLoad
 from roost.worker.driver import EffectDriver

@@ -8,7 +8,7 @@
 import time
 from typing import Final
 
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.conversations.transfer import ListPeers, models_served_by
 from roost.worker.execution.restart import MIGRATION_TIMEOUT_S
 from roost.worker.execution.runtime import Runtime

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.replica import Replica, replicas_from_wire, replicas_to_wire
-from roost.service.files import PRIVATE_FOLDER, make_folder, replace_file
-from roost.service.telemetry.logs import get_logger
+from roost.infra.files import PRIVATE_FOLDER, make_folder, replace_file
+from roost.infra.telemetry.logs import get_logger
 
 VERSION: Final = 1
 

@@ -7,8 +7,8 @@ from typing import Final
 
 from roost.cluster.errors import RoostError, UnknownModel
 from roost.cluster.replica import Replica, further_replicas
+from roost.infra.telemetry.logs import get_logger
 from roost.scheduler.state.failures import backoff_s
-from roost.service.telemetry.logs import get_logger
 from roost.worker.execution.runtime import Runtime
 from roost.worker.tasks import task_scope
 

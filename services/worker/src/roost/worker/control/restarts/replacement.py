@@ -12,7 +12,7 @@ from typing import Final
 
 from roost.cluster.config_entries import EDIT_SPREAD_S
 from roost.cluster.readiness import BLOCKED, LEAVING, READY, RESTORING, pool_of
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.v1.coordinator_pb2 import ReplaceReplicasRequest
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
 from roost.v1.messages_pb2 import WorkerLoadReport

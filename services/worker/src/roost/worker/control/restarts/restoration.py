@@ -17,9 +17,9 @@ from roost.cluster.readiness import BLOCKED, LEAVING, MAX_PROBLEM, READY, RESTOR
 from roost.cluster.redaction import without_secrets
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
+from roost.infra.catalogue_file import CatalogueFile
+from roost.infra.telemetry.logs import get_logger
 from roost.scheduler.state.failures import backoff_s
-from roost.service.catalogue_file import CatalogueFile
-from roost.service.telemetry.logs import get_logger
 from roost.v1.messages_pb2 import MODEL_PHASE_READY, WorkerLoadReport
 from roost.worker.control.restarts.former_replicas import FormerReplicas
 from roost.worker.core.cache.residency import Cause, Stage

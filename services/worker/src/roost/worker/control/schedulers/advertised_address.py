@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.reach import has_no_address
-from roost.service.process.addresses import is_loopback_host, is_lost, is_wildcard_address, join
-from roost.service.telemetry.logs import get_logger
+from roost.infra.process.addresses import is_loopback_host, is_lost, is_wildcard_address, join
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.control.schedulers.reporter import Reporter
 from roost.worker.settings import WorkerSettings
-lazy from roost.service.auth.certificates import CertificateHosts, read_certificate_hosts  # the library takes 10 MB, and only TLS needs it
+lazy from roost.infra.auth.certificates import CertificateHosts, read_certificate_hosts  # the library takes 10 MB, and only TLS needs it
 
 CHECK_S: Final = 2.0
 

@@ -8,6 +8,8 @@ from google.rpc import code_pb2
 
 from roost.cluster.errors import NoCapacity, RoostError
 from roost.cluster.replica import model_of
+from roost.infra.errors import to_refusal
+from roost.infra.telemetry.logs import get_logger
 from roost.scheduler_driver.admin.codec import command_from_wire
 from roost.scheduler_driver.admin.commands import (
     Action,
@@ -21,8 +23,6 @@ from roost.scheduler_driver.admin.commands import (
     UnpinModel,
 )
 from roost.scheduler_driver.admin.streams import MAX_COMMANDS
-from roost.service.errors import to_refusal
-from roost.service.telemetry.logs import get_logger
 from roost.v1 import coordinator_pb2
 from roost.worker.execution.runtime import Runtime
 from roost.worker.hosting.model_history import commanded_by

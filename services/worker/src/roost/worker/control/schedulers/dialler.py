@@ -1,4 +1,4 @@
-"""Open connections to callers that cannot reach this worker, and serve them like accepted ones. See `roost.service.rpc.dial_out`.
+"""Open connections to callers that cannot reach this worker, and serve them like accepted ones. See `roost.infra.rpc.dial_out`.
 
 A gateway's connection is kept open and replaced without the coordinator, so that requests outlast its restart.
 """
@@ -8,12 +8,12 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Final
 
-from roost.service.process.addresses import is_lost, join
-from roost.service.rpc.channels import CONNECT_TIMEOUT_S
-from roost.service.rpc.dial_out import NO_TICKET, dial
-from roost.service.rpc.h2.server.connection import NativeConnection
-from roost.service.rpc.h2.server.listener import NativeListener
-from roost.service.telemetry.logs import get_logger
+from roost.infra.process.addresses import is_lost, join
+from roost.infra.rpc.channels import CONNECT_TIMEOUT_S
+from roost.infra.rpc.dial_out import NO_TICKET, dial
+from roost.infra.rpc.h2.server.connection import NativeConnection
+from roost.infra.rpc.h2.server.listener import NativeListener
+from roost.infra.telemetry.logs import get_logger
 from roost.v1.coordinator_pb2 import DialOutCommand
 from roost.worker.tasks import wait_at_most
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import grpc
 
 from roost.cluster.errors import StaleCoordinator
-from roost.service.errors import to_refusal
+from roost.infra.errors import to_refusal
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, gossip_pb2, gossip_pb2_grpc, messages_pb2
 from roost.worker.control.schedulers.commands import CommandHandler
 

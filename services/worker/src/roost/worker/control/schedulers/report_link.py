@@ -13,13 +13,13 @@ import grpc
 
 from roost.cluster.errors import WorkerSuperseded
 from roost.cluster.worker_state import WorkerState
-from roost.service.codec.catalogue import catalogue_model_to_wire
-from roost.service.codec.report_deltas import CatalogueParts, delta_to_wire
-from roost.service.errors import from_rpc_error
-from roost.service.process.slices import collect_in_slices
-from roost.service.rpc.channels import open_channel
-from roost.service.telemetry.logs import get_logger
-from roost.service.tls import TlsFiles, explain_connection_error
+from roost.infra.codec.catalogue import catalogue_model_to_wire
+from roost.infra.codec.report_deltas import CatalogueParts, delta_to_wire
+from roost.infra.errors import from_rpc_error
+from roost.infra.process.slices import collect_in_slices
+from roost.infra.rpc.channels import open_channel
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.tls import TlsFiles, explain_connection_error
 from roost.v1 import coordinator_pb2, messages_pb2
 from roost.worker.control.schedulers.reporter import Reporter
 from roost.worker.core.outbox import Outcomes

@@ -10,7 +10,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS, OPENAI, engine_kind
 from roost.cluster.names import MAX_ALIASES
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.managed.control_api import ControlApi, ControlError
 from roost.worker.engines.managed.endpoints import ONLY_MODEL, SERVER_ENDPOINTS, ControlCall, Query, ServerModelState
 from roost.worker.engines.upstream.connections import open_client

@@ -10,10 +10,10 @@ from typing import Final
 import grpc
 
 from roost.cluster.reach import is_called_directly
-from roost.service.peer_network import address_for_worker
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
-from roost.service.telemetry.logs import get_logger
+from roost.infra.peer_network import address_for_worker
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import open_channel
+from roost.infra.telemetry.logs import get_logger
 from roost.v1 import messages_pb2, scheduler_pb2, scheduler_pb2_grpc, worker_pb2, worker_pb2_grpc
 from roost.worker.control.schedulers.report_link import ReportPeer
 from roost.worker.control.servers.server_claims import OwnerElection, PeerSurvey, WorkerClaim

@@ -16,7 +16,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed, ModelTooLarge, NoCapacity, RoostError
 from roost.cluster.memory.victims import Victims
 from roost.cluster.replica import Replica
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.control.servers.standby import Standby
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.context import MemoryUse

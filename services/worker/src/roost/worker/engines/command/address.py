@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.service.process.deployment import is_in_image
+from roost.infra.process.deployment import is_in_image
 from roost.worker.engines.command import private_network
 from roost.worker.engines.command.command_line import CommandLine, is_relayed, root_url_of
 from roost.worker.engines.command.ports import reserve_port

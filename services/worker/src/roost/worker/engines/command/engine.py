@@ -16,7 +16,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.redaction import without_secrets
-from roost.service.gguf.header import BadGguf, Header, read_header, read_shape, shards_of
+from roost.infra.gguf.header import BadGguf, Header, read_header, read_shape, shards_of
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.matching import Owner
 from roost.worker.engines.command.adapter_calls import AdapterCalls

@@ -14,7 +14,7 @@ from typing import Final
 
 import aiohttp
 
-from roost.service.http.client import HttpClient
+from roost.infra.http.client import HttpClient
 from roost.worker.engines.command.server_process import ProcessUse
 from roost.worker.engines.process.stall_detection import idle_limit_s
 from roost.worker.engines.upstream.server import Server

@@ -15,8 +15,8 @@ from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
-from roost.service.http.client import HttpClient
-from roost.service.telemetry.logs import get_logger
+from roost.infra.http.client import HttpClient
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.timings import SpareUse
 from roost.worker.engines.command.command_line import CommandLine, template_of
 from roost.worker.engines.command.crash_backoff import settings_of

@@ -7,7 +7,7 @@ from typing import Final
 
 import aiohttp
 
-from roost.service.http.client import HttpClient, parse_url
+from roost.infra.http.client import HttpClient, parse_url
 from roost.worker.engines.command.declaration import PORT_IS_READY
 from roost.worker.engines.command.freeze_check import BUSY_DISK_BYTES_S
 from roost.worker.engines.command.server_process import ProcessUse, ServerProcess

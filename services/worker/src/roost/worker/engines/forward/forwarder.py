@@ -15,6 +15,7 @@ from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
 from roost.flow.stream_events import FinishReason
+from roost.infra.telemetry.logs import get_logger
 from roost.relay.deltas import JoinedResponse
 from roost.relay.json_fields import value_of
 from roost.relay.routes import (
@@ -39,7 +40,6 @@ from roost.relay.routes import (
 from roost.relay.splice import Diverged, HeldRerun
 from roost.relay.sse import split_events
 from roost.relay.stream_rules import server_continues
-from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, echoed_prompts
 from roost.worker.engines.forward.llama_suffix import MARKS_QUERY, marks_among, suffix_fields
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from roost.service.gguf.header import Header
+from roost.infra.gguf.header import Header
 
 # Per slot. llama.cpp takes 2 near the end of each prompt, 1 before its last user message, and 1 after its system prompt.
 MIN_CHECKPOINTS: Final = 4

@@ -6,7 +6,7 @@ Error messages never suggest a `pip install` of Roost's own packages, because a 
 import importlib.util
 from typing import Final
 
-from roost.service.gguf.architectures import ENGINE_PACKAGE
+from roost.infra.gguf.architectures import ENGINE_PACKAGE
 
 SERVER_MISSING: Final = f"the package {ENGINE_PACKAGE} is not installed here (it comes with the extra `llamacpp` of Roost)"
 CONVERTING_MISSING: Final = "the package gguf is not installed here (it comes with the extra `llamacpp` of Roost)"

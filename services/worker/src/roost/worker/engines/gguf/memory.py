@@ -7,7 +7,7 @@ Measured RSS in MB after a generation with Gemma 3 270M Q4_K_M, as "contexts x t
 from dataclasses import dataclass
 from typing import Final
 
-from roost.service.gguf.header import Header
+from roost.infra.gguf.header import Header
 from roost.worker.engines.gguf.cache_layout import MIN_CHECKPOINTS, layer_caches, mtp_cache_widths
 
 ALL_LAYERS: Final = 999  # to offload; more than any model has

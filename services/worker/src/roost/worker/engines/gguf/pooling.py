@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
-from roost.service.gguf.header import Header, read_header, shards_of
+from roost.infra.gguf.header import Header, read_header, shards_of
 
 RANK: Final = "rank"
 _FILE_POOLINGS: Final = {1: "mean", 2: "cls", 3: "last", 4: RANK}  # llama.h, llama_pooling_type

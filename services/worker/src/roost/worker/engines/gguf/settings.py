@@ -8,7 +8,7 @@ from typing import Final
 
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.models.options import Option
-from roost.service.gguf.header import Header
+from roost.infra.gguf.header import Header
 from roost.worker.engines.gguf.cache_layout import SMALL_CHECKPOINT_BYTES, checkpoint_count, checkpoint_spacing
 from roost.worker.engines.gguf.memory import (
     ALL_LAYERS,

@@ -7,7 +7,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import AdapterFile
-from roost.service.gguf.header import chat_template_of
+from roost.infra.gguf.header import chat_template_of
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.installed import SERVER_MISSING, has_llama_cpp
 from roost.worker.engines.llama_server.model import LlamaServerModel

@@ -19,9 +19,9 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NotServedHere, RoostError
 from roost.cluster.fingerprints import ADAPTER
 from roost.cluster.model_spec import AdapterFile
+from roost.infra.gguf.header import CHAT_TEMPLATE, Header, read_header, read_shape
+from roost.infra.http.client import HttpClient
 from roost.relay.routes import CHAT, EMBEDDINGS, INFILL, MESSAGES, Route, Task
-from roost.service.gguf.header import CHAT_TEMPLATE, Header, read_header, read_shape
-from roost.service.http.client import HttpClient
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import EngineContext

@@ -8,7 +8,7 @@ from http import HTTPStatus
 import aiohttp
 
 from roost.cluster.errors import message_of
-from roost.service.http.client import ConnectFailed, HttpClient
+from roost.infra.http.client import ConnectFailed, HttpClient
 from roost.worker.engines.managed.endpoints import ControlCall, Query, ServerModelState
 from roost.worker.engines.openai.listing import MAX_LISTING_BYTES
 from roost.worker.engines.upstream.connections import error_message_of, read_text

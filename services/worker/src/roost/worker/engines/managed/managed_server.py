@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import OPENAI
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.machine_lock import MachineLock, shared_file
 from roost.worker.engines.managed.control_api import ControlApi, ControlError

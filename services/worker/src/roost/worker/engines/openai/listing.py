@@ -10,8 +10,8 @@ import aiohttp
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
+from roost.infra.http.client import HttpClient
 from roost.relay.routes import MISSING_ROUTE_STATUSES
-from roost.service.http.client import HttpClient
 from roost.worker.engines.upstream.connections import error_message_of, read_text
 from roost.worker.engines.upstream.errors import error_for_status, is_html
 from roost.worker.engines.upstream.server import Server

@@ -6,8 +6,8 @@ from dataclasses import replace
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
+from roost.infra.http.client import HttpClient
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
-from roost.service.http.client import HttpClient
 from roost.worker.engines.forward.forwarder import Forwarder
 from roost.worker.engines.interface import Events, Resume, ServerLoad
 from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_metrics, server_load_in

@@ -7,7 +7,7 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from roost.service.http.client import HttpClient
+from roost.infra.http.client import HttpClient
 from roost.worker.engines.interface import ServerLoad
 from roost.worker.engines.upstream.connections import read_text
 from roost.worker.engines.upstream.server import Server

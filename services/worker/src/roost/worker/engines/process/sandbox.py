@@ -23,8 +23,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from roost.service.process.gpu_variables import GPU_PREFIXES
-from roost.service.process.startup import python_module
+from roost.infra.process.gpu_variables import GPU_PREFIXES
+from roost.infra.process.startup import python_module
 
 MAX_OPEN_FILES: Final = 4096  # enough for model shards, devices and llama-server connections
 

@@ -13,8 +13,8 @@ import msgspec
 
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
-from roost.service.http.client import HttpClient, check_status
-from roost.service.telemetry.logs import get_logger
+from roost.infra.http.client import HttpClient, check_status
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.conversations.files import SlotFolder, close_later, copy_file
 from roost.worker.conversations.store import FREE_BYTES
 from roost.worker.engines.slots.deferred import DeferredTasks

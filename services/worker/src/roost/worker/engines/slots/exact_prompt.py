@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec import Raw
 
+from roost.infra.gguf.header import CHAT_TEMPLATE, Header
 from roost.relay.json_fields import Fields, join_object, raw, value_of
 from roost.relay.routes import APPLY_TEMPLATE
-from roost.service.gguf.header import CHAT_TEMPLATE, Header
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.upstream.continuation import begun_message, continue_chat, without_continuation
 from roost.worker.engines.upstream.segments import SegmentedResponse

@@ -8,7 +8,7 @@ from typing import BinaryIO, Final, cast
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.cluster.values import table
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.byte_chunks import CHUNK_BYTES, ByteChunks
 from roost.worker.conversations.matching import EMPTY, Conversation
 from roost.worker.conversations.misses import NOT_RESTORED, Prefill, parts_of

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.prefix import MIN_COPY_S, MIN_SAVED_TOKENS
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.conversations.files import wait_closed
 from roost.worker.conversations.matching import Conversation, Owner, SlotContent
 from roost.worker.conversations.misses import NOT_RESTORED

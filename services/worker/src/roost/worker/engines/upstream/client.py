@@ -14,8 +14,8 @@ from urllib.parse import quote, urlsplit
 
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
 from roost.cluster.model_spec import ModelSpec
+from roost.infra.http.client import ConnectFailed
 from roost.relay.routes import MAX_RESPONSE_BYTES, Headers, HttpRequest, Route, StreamFormat, Task, header_of
-from roost.service.http.client import ConnectFailed
 from roost.worker.engines.upstream.errors import is_html, status_in_event
 from roost.worker.engines.upstream.pool import LAST_BYTES_S, ConnectionPool, Exchange, ResponseFailed
 from roost.worker.engines.upstream.segments import SegmentedResponse

@@ -8,8 +8,8 @@ import aiohttp
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
-from roost.service.http.client import HttpClient, check_proxy, trusted_certificates
-from roost.service.http.proxies import proxy_to
+from roost.infra.http.client import HttpClient, check_proxy, trusted_certificates
+from roost.infra.http.proxies import proxy_to
 from roost.worker.engines.upstream.errors import read_error
 from roost.worker.engines.upstream.server import Server
 from roost.worker.redirects import redirect_guard

@@ -14,8 +14,8 @@ from aiohttp.http import HttpProcessingError
 from yarl import URL
 
 from roost.cluster.errors import message_of
+from roost.infra.http.client import ConnectFailed, HttpClient, parse_url
 from roost.relay.routes import Headers
-from roost.service.http.client import ConnectFailed, HttpClient, parse_url
 
 MAX_BUFFERED_BYTES: Final = 256 * 1024  # of a response; beyond it and aiohttp's buffer, the server has to wait for the reader
 LAST_BYTES_S: Final = 0.5  # for the end of a response after its last event, so that the connection can be reused

@@ -9,7 +9,7 @@ from typing import Final
 
 import aiohttp
 
-from roost.service.http.client import HttpClient
+from roost.infra.http.client import HttpClient
 from roost.worker.engines.upstream.server import Server, TtftLimit
 from roost.worker.timeouts import scaled_timeout
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from roost.cluster.models.hub_choice import Quantization
 from roost.cluster.models.sources import HubFile
-from roost.service.model_folder import list_files, read_kinds
-from roost.service.model_stores.names import HUB_REPOSITORY, cached_repositories
-from roost.service.model_stores.places import hub_cache
+from roost.infra.model_folder import list_files, read_kinds
+from roost.infra.model_stores.names import HUB_REPOSITORY, cached_repositories
+from roost.infra.model_stores.places import hub_cache
 
 
 def cached_files(file: HubFile, environment: Mapping[str, str]) -> tuple[list[Quantization], dict[str, Path]]:

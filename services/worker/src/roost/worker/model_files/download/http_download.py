@@ -16,7 +16,7 @@ import aiohttp
 
 from roost.cluster.errors import message_of
 from roost.cluster.sizes import format_size
-from roost.service.http.client import HttpClient, check_status
+from roost.infra.http.client import HttpClient, check_status
 from roost.worker.model_files.download.hub_access import rate_limit_s
 from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
 from roost.worker.redirects import RedirectRefused, source_client

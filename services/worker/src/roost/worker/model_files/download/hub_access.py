@@ -15,7 +15,7 @@ from yarl import URL
 from roost.cluster.errors import message_of
 from roost.cluster.models.sources import HubFile
 from roost.cluster.redaction import without_secrets
-from roost.service.http.client import HttpClient, Reply
+from roost.infra.http.client import HttpClient, Reply
 from roost.worker.redirects import source_client
 
 TIMEOUT_S: Final = 10.0

@@ -18,7 +18,7 @@ from typing import Any, Final
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import COMMAND, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.command.command_line import revision_of, server_kind, template_of
 from roost.worker.model_files.download.hub_revisions import CachedRevision, record_path, write_record
 from roost.worker.model_files.download.hub_weights import has_all_shards, weight_files

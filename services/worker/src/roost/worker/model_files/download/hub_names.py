@@ -20,7 +20,7 @@ from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.hub_choice import Quantization, choose, is_companion_of, quantizations, source_of
 from roost.cluster.models.hub_pin import at_commit
 from roost.cluster.models.sources import hub_file, needs_file_choice
-from roost.service.files import SHARED, make_folder, write_file
+from roost.infra.files import SHARED, make_folder, write_file
 from roost.worker.checksums import short_digest
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.model_files.download.cached_files import cached_files

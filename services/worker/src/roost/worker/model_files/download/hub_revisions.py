@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from roost.service.files import SHARED, make_folder, write_file
+from roost.infra.files import SHARED, make_folder, write_file
 from roost.worker.checksums import short_digest
 
 VERSION: Final = 1

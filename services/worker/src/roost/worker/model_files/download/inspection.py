@@ -19,8 +19,8 @@ from roost.cluster.models.hub_choice import source_of
 from roost.cluster.models.sources import file_name, hub_file, is_hub_repository, needs_file_choice
 from roost.cluster.names import printable
 from roost.cluster.values import table
-from roost.service.gguf.header import MAGIC, later_shard_number, read_shape, shards_of
-from roost.service.http.client import check_status, trusted_certificates
+from roost.infra.gguf.header import MAGIC, later_shard_number, read_shape, shards_of
+from roost.infra.http.client import check_status, trusted_certificates
 from roost.worker.checksums import short_digest
 from roost.worker.engines.command.families.shape import context_of
 from roost.worker.model_files.convert.llama_shape import llama_shape

@@ -13,10 +13,10 @@ from typing import Final, cast
 import grpc
 
 from roost.cluster.sizes import format_size
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
-from roost.service.telemetry.logs import get_logger
-from roost.service.tls import TlsFiles
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import open_channel
+from roost.infra.telemetry.logs import get_logger
+from roost.infra.tls import TlsFiles
 from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.model_files.fetch_job import BadCopy, Cancelled, FetchAborted, FetchJob, WantedFile
 from roost.worker.model_files.peers.election import DownloadElection, FileState, PeerFile

@@ -5,9 +5,9 @@ from functools import partial
 
 import grpc
 
-from roost.service.process.startup import CannotStart
-from roost.service.rpc.channels import open_channel
-from roost.service.tls import TlsFiles
+from roost.infra.process.startup import CannotStart
+from roost.infra.rpc.channels import open_channel
+from roost.infra.tls import TlsFiles
 from roost.v1 import admin_pb2, admin_pb2_grpc, worker_pb2
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.fetch_job import BadCopy, FetchAborted

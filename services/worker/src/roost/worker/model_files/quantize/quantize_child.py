@@ -19,7 +19,7 @@ from gguf import GGMLQuantizationType as TensorType
 from numpy.typing import NDArray
 
 from roost.cluster.errors import message_of
-from roost.service.gguf.header import shards_of
+from roost.infra.gguf.header import shards_of
 from roost.worker.engines.gguf.cuda_runtime import load_cuda_runtime
 
 CHUNK_ROWS: Final = 256  # rows that one thread holds as 32-bit floats

@@ -7,7 +7,7 @@ from pathlib import Path
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
-from roost.service.gguf.header import shards_of
+from roost.infra.gguf.header import shards_of
 
 
 def is_inside(path: Path, folders: Sequence[str]) -> bool:

@@ -22,8 +22,8 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.hub_pin import COMMIT, at_commit, is_commit
 from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository, projector_sources
 from roost.cluster.sizes import format_size
-from roost.service.files import SHARED, make_folder, open_file, write_file
-from roost.service.gguf.header import shards_of
+from roost.infra.files import SHARED, make_folder, open_file, write_file
+from roost.infra.gguf.header import shards_of
 from roost.worker.checksums import (
     has_stamp,
     hash_file,

@@ -18,9 +18,9 @@ from typing import Final
 lazy from filelock import lock_descriptor
 
 from roost.cluster.sizes import format_size
-from roost.service.files import SHARED, make_folder, open_file
-from roost.service.gguf.header import first_shard_of, shards_of
-from roost.service.telemetry.logs import get_logger
+from roost.infra.files import SHARED, make_folder, open_file
+from roost.infra.gguf.header import first_shard_of, shards_of
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.checksums import has_stamp, origin_note, sha256_note, stamp_of
 from roost.worker.model_files.fetch_job import FetchAborted
 

@@ -16,7 +16,7 @@ from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER
 from roost.cluster.models.sources import file_name, hub_source, is_fetched
 from roost.cluster.sizes import format_size
-from roost.service.gguf.header import BadGguf, shards_of
+from roost.infra.gguf.header import BadGguf, shards_of
 from roost.worker.checksums import (
     cached_sha256,
     is_stamped,

@@ -13,8 +13,8 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.models.hub_pin import at_commit
 from roost.cluster.models.sources import file_name, former_source, is_fetched, is_hub_repository
-from roost.service.files import SHARED, write_file
-from roost.service.gguf.header import shards_of
+from roost.infra.files import SHARED, write_file
+from roost.infra.gguf.header import shards_of
 from roost.worker.checksums import (
     has_stamp,
     noted_sha256,

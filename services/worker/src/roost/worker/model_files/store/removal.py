@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from roost.cluster.catalogue import Catalogue
-from roost.service.gguf.header import shards_of
+from roost.infra.gguf.header import shards_of
 from roost.worker.checksums import has_stamp
 from roost.worker.model_files.store.inventory import STAGING, folder_bytes, remove_file
 from roost.worker.model_files.store.paths import ModelPaths, is_built

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import RoostError
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.model_files.download.hub_cache import HubCache
 from roost.worker.model_files.download.hub_revisions import CachedRevision, recorded_revisions
 from roost.worker.model_files.store.disk_space import MIN_FREE_BYTES

@@ -8,9 +8,9 @@ from typing import Any, Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER
-from roost.service.gguf.architectures import ENGINE_PACKAGE, is_known
-from roost.service.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
-from roost.service.gguf.kinds import PROJECTOR_ARCHITECTURE
+from roost.infra.gguf.architectures import ENGINE_PACKAGE, is_known
+from roost.infra.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
+from roost.infra.gguf.kinds import PROJECTOR_ARCHITECTURE
 from roost.worker.checksums import FileVersion, version_of
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
 from roost.worker.engines.gguf.companions import projector_of

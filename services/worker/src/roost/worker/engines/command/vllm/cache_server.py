@@ -7,8 +7,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from roost.service.http.client import HttpClient
-from roost.service.telemetry.logs import get_logger
+from roost.infra.http.client import HttpClient
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.command.crash_backoff import FIRST_DELAY_S, MAX_DELAY_S, STABLE_S
 from roost.worker.engines.command.launch import DEFAULT_STOP_TIMEOUT_S, Launch
 from roost.worker.engines.command.python_site import sitecustomize

@@ -4,7 +4,7 @@ A server has one chunk size, which its first model chooses, and refuses any mode
 a model's block size. So all models try the first server, and one that is refused gets another. The servers have equal parts of the RAM.
 """
 
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.command.vllm.cache_server import CHUNK_TOKENS, MIN_LMCACHE_BYTES, CacheServer
 
 log = get_logger()

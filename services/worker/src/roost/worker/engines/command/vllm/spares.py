@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from roost.service.telemetry.logs import get_logger
+from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.timings import SpareUse
 from roost.worker.engines.command.launch import Launch
 from roost.worker.engines.command.startup import unless_stalled
