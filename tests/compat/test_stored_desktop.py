@@ -26,6 +26,7 @@ from roost.client import RoostClient
 from roost.cluster.models.toml_entries import read_model
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.models.saved_routes import SavedRoutes
+from roost.gateway.router.router import Router
 from roost.infra.catalogue_file import read_catalogue
 from roost.scheduler.recording.reader import RecordingReader
 from roost.v1 import records_pb2
@@ -148,7 +149,7 @@ def test_a_spooled_request_arrives_with_its_error(files, tmp_path):
 
 
 async def test_saved_routes_keep_their_aliases_and_which_models_add_a_stop(files, dead_address):
-    async with RoostClient(dead_address) as client:
+    async with Router(dead_address) as client:
         directory = ModelDirectory(client, time.monotonic)
         SavedRoutes(files / "outage/gateway", client, directory)
         assert directory.resolve_alias("helper") == "dense"

@@ -10,7 +10,7 @@ import grimp
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PURE = frozenset({"core", "protocol", "placement", "cluster", "flow", "relay"})
+PURE = frozenset({"core", "protocol", "scheduler", "cluster", "flow", "relay"})
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGES = PROJECT["tool"]["importlinter"]["root_packages"]
 FORBIDDEN = next(each for each in PROJECT["tool"]["importlinter"]["contracts"] if each["name"].startswith("Pure code"))

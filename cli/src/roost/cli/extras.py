@@ -2,7 +2,6 @@
 
 import importlib.util
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final
 
 from roost.infra.process.deployment import is_in_image
@@ -12,7 +11,7 @@ _CONTAINERS: Final = {"worker-1": {"worker", "llamacpp"}, "coordinator": {"coord
 
 # Each component is probed by packages that only its extra installs.
 _SERVICE: Final = ("grpc_health", "grpc_reflection", "grpc_status", "prometheus_client", "pydantic_settings")
-_REQUIREMENTS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyType(
+_REQUIREMENTS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = frozendict(
     {
         "roost.cli.app": ("cli", ("cryptography", "grpc_health", "rich", "tomlkit", "typer", "yaml")),
         "roost.coordinator": ("coordinator", (*_SERVICE, "psycopg", "sqlalchemy")),

@@ -4,7 +4,6 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from numbers import Integral, Real  # numpy's are these, too
-from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.memory.pools import MAX_GPUS
@@ -56,7 +55,7 @@ def check_type(name: str, value: object, kind: type) -> None:
 
 _AT_LEAST_ONE: Final = partial(check_integer, least=1)
 _NOT_NEGATIVE: Final = partial(check_range, low=0.0)
-_RULES: Final[Mapping[str, Callable[..., None]]] = MappingProxyType({
+_RULES: Final[Mapping[str, Callable[..., None]]] = frozendict({
     "workers": partial(check_integer, least=1, most=MAX_WORKERS),  # the size limit of a scheduler's view
     "slots": _AT_LEAST_ONE,
     "gpus": partial(check_integer, least=0, most=MAX_GPUS),

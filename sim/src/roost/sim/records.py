@@ -5,7 +5,6 @@ Simulated runs and runs on real processes use the same records, so that one summ
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import Final
 
 HIT: Final = "hit"  # the model was ready when the request reached the worker
@@ -16,7 +15,7 @@ REFUSED: Final = "refused"  # the scheduler or the workers rejected the request
 RESULTS: Final = (HIT, COLD_START, JOIN, FAILED, REFUSED)
 SERVED: Final = (HIT, COLD_START, JOIN)
 
-_NO_TOTALS: Mapping[str, float] = MappingProxyType({})
+_NO_TOTALS: Mapping[str, float] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,6 @@
 """The variables that the Compose files set themselves, so that `.env` cannot, each with what to do instead."""
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final
 
 _SECURE: Final = "for TLS and tokens, set COMPOSE_FILE=docker-compose.secure.yml"
@@ -65,6 +64,6 @@ _BY_PREFIX: Final = {
         "TRUSTED_NETWORK": "to trust a container of yours, give it `networks: [default, cluster]`",
     },
 }
-FIXED_SETTINGS: Final[Mapping[str, str]] = MappingProxyType(
+FIXED_SETTINGS: Final[Mapping[str, str]] = frozendict(
     {prefix + name: remedy for prefix, remedies in _BY_PREFIX.items() for name, remedy in remedies.items()}
 )

@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from importlib.resources import files
-from types import MappingProxyType
 from typing import Any, Final
 
 from roost.cluster.errors import InvalidField, UnknownModel
@@ -62,13 +61,13 @@ class Catalogue:
     `overrides` are its tables without a source, which lie over the models of those folders.
     """
 
-    presets: Mapping[str, Table] = MappingProxyType({})
-    tables: Mapping[tuple[str, str], Table] = MappingProxyType({})
-    overrides: Mapping[str, Table] = MappingProxyType({})
+    presets: Mapping[str, Table] = frozendict()
+    tables: Mapping[tuple[str, str], Table] = frozendict()
+    overrides: Mapping[str, Table] = frozendict()
     folders: tuple[str, ...] = ()  # whose GGUF files are served too
     retired: AbstractSet[str] = frozenset()  # removed models that only finish their requests
 
-    def __init__(self, specs: Iterable[ModelSpec] = (), groups: Mapping[str, ModelGroup] = MappingProxyType({})) -> None:
+    def __init__(self, specs: Iterable[ModelSpec] = (), groups: Mapping[str, ModelGroup] = frozendict()) -> None:
         """Validate and index the model specs. Raises InvalidField, whose field names the model and its bad key as "NAME.KEY"."""
         self._specs: dict[str, ModelSpec] = {}
         for spec in specs:

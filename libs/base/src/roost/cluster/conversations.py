@@ -14,7 +14,6 @@ import hashlib
 import zlib
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
@@ -64,7 +63,7 @@ class HeldConversation(NamedTuple):
 HeldConversations = Mapping[int, HeldConversation]
 """A worker's conversations by id, least recently used first. It is the same object until it changes."""
 
-NO_CONVERSATIONS: Final[HeldConversations] = MappingProxyType({})
+NO_CONVERSATIONS: Final[HeldConversations] = frozendict()
 
 
 class ConversationMatch(NamedTuple):

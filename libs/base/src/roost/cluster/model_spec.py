@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
-from types import MappingProxyType
 from typing import Final
 from unicodedata import normalize
 
@@ -42,7 +41,7 @@ DEFAULT_MAX_TOKENS: Final = 128  # for a completion without max_tokens, which mi
 
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
 _ROUTE: Final = re.compile(r"(/[A-Za-z0-9_][A-Za-z0-9_.:-]*)+")
-_NO_OPTIONS: Final[Mapping[str, Option]] = MappingProxyType({})
+_NO_OPTIONS: Final[Mapping[str, Option]] = frozendict()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,7 +4,6 @@ import enum
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.conversations import NO_CONVERSATIONS, HeldConversations
@@ -326,9 +325,9 @@ class ReportDelta:
 
 
 MAX_RAM_ID: Final = 32
-_NO_MODELS: Mapping[str, ModelStatus] = MappingProxyType({})
-_NO_TIMINGS: Mapping[ModelOrReplica, ModelTiming] = MappingProxyType({})
-NOTHING_FAILS: Mapping[ModelOrReplica, ModelFailure] = MappingProxyType({})
+_NO_MODELS: Mapping[str, ModelStatus] = frozendict()
+_NO_TIMINGS: Mapping[ModelOrReplica, ModelTiming] = frozendict()
+NOTHING_FAILS: Mapping[ModelOrReplica, ModelFailure] = frozendict()
 
 
 def _check_ram_id(ram_id: str) -> None:

@@ -25,7 +25,6 @@ release reserved slots; `now` is in seconds and never decreases.
 import heapq
 import math
 from collections.abc import Callable, Mapping
-from types import MappingProxyType
 from typing import NamedTuple
 
 from roost.cluster.decision import Action, Decision, PlacementRequest, background_timeout
@@ -61,7 +60,7 @@ from roost.scheduler.state.hidden_workers import HiddenWorkers
 
 _LIVE = Liveness.LIVE
 STALE_TIMEOUTS = 1_000  # of requests that have left the queue, before they are dropped at once
-_LIVENESS_EFFECTS: Mapping[Liveness | None, LivenessEffect] = MappingProxyType(
+_LIVENESS_EFFECTS: Mapping[Liveness | None, LivenessEffect] = frozendict(
     {
         Liveness.LIVE: LivenessEffect.RETURNED,
         Liveness.SUSPECT: LivenessEffect.SUSPECTED,

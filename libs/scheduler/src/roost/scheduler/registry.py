@@ -4,7 +4,6 @@ import importlib
 import inspect
 import pkgutil
 from collections.abc import Callable, Iterator, Mapping
-from types import MappingProxyType
 from typing import cast
 
 from roost.cluster.errors import InvalidField
@@ -35,7 +34,7 @@ def _factory_for(policy: type[Policy]) -> MakePolicy:
     return lambda fleet, rng, _costs: make(fleet, rng)
 
 
-POLICIES: Mapping[str, MakePolicy] = MappingProxyType(
+POLICIES: Mapping[str, MakePolicy] = frozendict(
     {
         policy.name: _factory_for(policy)
         for policy in sorted(_discover_policies(), key=lambda policy: (policy.name != DEFAULT_POLICY, policy.name))

@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import RoostError, UnknownModel, UnknownRequest
@@ -32,7 +31,7 @@ class SchedulerState(NamedTuple):
     placer: Placer
     now: float
     is_only_scheduler: bool
-    background_queued: Mapping[str, int] = MappingProxyType({})  # by model
+    background_queued: Mapping[str, int] = frozendict()  # by model
 
 
 def cluster_state_to_wire(

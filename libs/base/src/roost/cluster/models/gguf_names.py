@@ -14,7 +14,6 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from pathlib import PurePath
-from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.errors import InvalidField
@@ -28,7 +27,7 @@ _PART: Final = re.compile(r"(?P<stem>.+)-(?P<number>\d{5})-of-(?P<count>\d{5})\.
 _VARIANT: Final = re.compile(
     r"(?<![a-z0-9])(?:mmproj|model|ggml|ud|i1|(?:b?f|fp|mxfp|nvfp)\d+(?:_moe)?|[it]?q\d(?:_[a-z0-9]{1,3})*)(?![a-z0-9])"
 )
-NO_KINDS: Final[Mapping[PurePath, FileKind]] = MappingProxyType({})
+NO_KINDS: Final[Mapping[PurePath, FileKind]] = frozendict()
 UNUSED_PROJECTOR: Final = "it is a projector that matches no model; name it mmproj-MODEL.gguf, beside MODEL.gguf"
 
 

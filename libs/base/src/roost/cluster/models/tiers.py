@@ -2,7 +2,6 @@
 
 import enum
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from roost.cluster.memory.pools import Footprint
@@ -49,5 +48,5 @@ class FetchRates(NamedTuple):
     peer_bytes_per_s: float = PEER_BYTES_PER_S
 
 
-NOTHING_STORED: Final[Mapping[ModelOrReplica, StoredModel]] = MappingProxyType({})
+NOTHING_STORED: Final[Mapping[ModelOrReplica, StoredModel]] = frozendict()
 UNMEASURED_RATES: Final = FetchRates()

@@ -261,7 +261,7 @@ def read_adapter(name: str, entry: Table, base: ModelSpec) -> ModelSpec:
         sha256=_string(entry, "sha256", ""),
         size_bytes=_size(entry, base.engine),
         aliases=_names(entry, "aliases", '["support"]'),
-        options=MappingProxyType({key: value for key, value in base.options.items() if key != "mmproj"}),
+        options=frozendict({key: value for key, value in base.options.items() if key != "mmproj"}),
         copies=NO_REPLICA_BOUNDS,
         idle_unload_s=0.0,
         stays_when_idle=False,

@@ -2,7 +2,6 @@
 
 import enum
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final
 
 
@@ -125,7 +124,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
     "grpc.reflection.v1.ServerReflection": {"ServerReflectionInfo": _ALL},
     "grpc.reflection.v1alpha.ServerReflection": {"ServerReflectionInfo": _ALL},
 }
-ROLES: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
+ROLES: Final[Mapping[str, frozenset[Role]]] = frozendict(
     {f"/{service}/{method}": roles for service, methods in _BY_SERVICE.items() for method, roles in methods.items()}
 )
 # These requests carry secrets, so remote callers must use TLS.

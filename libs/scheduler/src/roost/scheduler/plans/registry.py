@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from types import MappingProxyType
 
 from roost.cluster.errors import InvalidField
 from roost.scheduler.plans.defragment import Defragment
@@ -15,7 +14,7 @@ from roost.scheduler.plans.replication.controller import REPLICATION_PLANS, Repl
 from roost.scheduler.plans.scale_in import DrainMigration, ScaleIn
 
 MakePlan = Callable[[PlanContext], Plan]
-PLANS: Mapping[str, MakePlan] = MappingProxyType(
+PLANS: Mapping[str, MakePlan] = frozendict(
     {
         **{name: partial(ReplicaController, plans=(name,)) for name in REPLICATION_PLANS},
         "migration": Migration,

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Mapping
 from dataclasses import field
-from types import MappingProxyType
 from typing import NamedTuple
 
 from roost.cluster.decision import CachedPrompt, Cost, Move
@@ -21,7 +20,7 @@ class Best(NamedTuple):
 
 
 Considered = dict[Candidate, Priced]  # the candidates priced for one request
-NOTHING_PRICED: Mapping[Candidate, Priced] = MappingProxyType({})
+NOTHING_PRICED: Mapping[Candidate, Priced] = frozendict()
 
 
 @value

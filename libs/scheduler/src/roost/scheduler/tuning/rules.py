@@ -1,10 +1,9 @@
 """The placement rules, and the switches that turn them off. `bench/placement/bench_ablation.py` measures each rule."""
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final
 
-RULES: Final[Mapping[str, str]] = MappingProxyType(
+RULES: Final[Mapping[str, str]] = frozendict(
     {
         # Order the queue.
         "starvation-deadline": "Load a model once its requests have queued too long, even if that evicts a model in demand.",

@@ -1,7 +1,6 @@
 """The database's entries at one revision."""
 
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
 from typing import NamedTuple
 
 from roost.cluster.config_entries import GROUP, TENANT, ConfigEntry, check_kind
@@ -22,7 +21,7 @@ class Stored(NamedTuple):
     lineage: Lineage
     token: str
     entries: Mapping[EntryId, ConfigEntry]
-    unreadable: Mapping[EntryId, str] = MappingProxyType({})
+    unreadable: Mapping[EntryId, str] = frozendict()
     has_had_keys: bool = False  # revoked ones count
 
     @property

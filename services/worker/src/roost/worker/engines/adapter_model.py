@@ -2,14 +2,13 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.model_spec import AdapterFile
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.wrapped_model import WrappedModel
 
-NO_ADAPTERS: Final[Mapping[str, AdapterFile]] = MappingProxyType({})
+NO_ADAPTERS: Final[Mapping[str, AdapterFile]] = frozendict()
 
 
 class AdapterModel(WrappedModel):

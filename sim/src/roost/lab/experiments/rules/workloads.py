@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from roost.lab.experiments.rules.keep_alive import ModelArrivals
@@ -37,7 +36,7 @@ class RuleWorkload(NamedTuple):
     name: str
     is_recorded: bool
     runs: tuple[ModelArrivals, ...]
-    spans: Mapping[str, Sequence[SlotSpan]] = MappingProxyType({})
+    spans: Mapping[str, Sequence[SlotSpan]] = frozendict()
 
 
 def load_trace(path: Path, seed: int) -> RuleWorkload:

@@ -7,7 +7,6 @@ have kept in memory (ghost caches: ARC, Megiddo and Modha, FAST 2003; choosing a
 
 import math
 from collections.abc import Callable, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.replica import Replica
@@ -86,7 +85,7 @@ class Adaptive:
         return f"<Adaptive, led by the {self._leader!r}>"
 
 
-EVICTIONS: Mapping[str, Callable[[LoadSeconds, int], VictimOrder]] = MappingProxyType(
+EVICTIONS: Mapping[str, Callable[[LoadSeconds, int], VictimOrder]] = frozendict(
     {
         "lru": lambda _load_s, _budget_bytes: LeastRecentlyUsed(),
         "cost-aware": lambda load_s, _budget_bytes: CostAware(load_s),

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
@@ -92,7 +91,7 @@ class Statuses:
         self._slots = slots
         self._expected = expected
         self._statuses: dict[str, dict[int, ModelStatus]] = {}  # by model and number
-        self._snapshot: Mapping[str, ModelStatus] = MappingProxyType({})
+        self._snapshot: Mapping[str, ModelStatus] = frozendict()
         self._changed: dict[str, None] = {}  # the models that differ from the snapshot
         self._in_transition: dict[Replica, Residency] = {}
         self._ranks: dict[Replica, int] = {}
