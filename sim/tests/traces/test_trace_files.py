@@ -31,6 +31,10 @@ def test_encoding_and_compression_are_detected_from_the_content(read, encoding, 
     assert read(compress(PLAIN.encode(encoding))) == ROWS
 
 
+def test_a_file_that_begins_in_ascii_is_read_as_utf_8(read):
+    assert read(HEADER + f"0,b,1,1{' ' * 2_000_000}\n1,modèle,1,1\n")[-1].model == "modèle"
+
+
 @pytest.mark.parametrize(
     "text",
     [

@@ -19,7 +19,7 @@ from roost.cli.runner import print_stderr, run
 from roost.cli.subcommands.records import seconds_text
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name, printable
-lazy from roost.cli.batch.sender import BatchSender  # httpx would slow down `roost --help`
+lazy from roost.cli.batch.sender import BatchSender  # aiohttp would slow down `roost --help`
 
 DEFAULT_URL: Final = "http://localhost:8080"
 LOG_EVERY_S: Final = 10.0  # without a terminal

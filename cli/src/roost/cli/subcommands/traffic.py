@@ -19,7 +19,7 @@ from roost.cli.traffic.gateway import GatewayCaller
 from roost.cli.traffic.generator import Traffic, TrafficCounts, TrafficOptions, TrafficTarget, models_that_fit
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CacheResult
-lazy from roost.cli.traffic.conversations import chat_caller  # httpx would slow down `roost --help`
+lazy from roost.cli.traffic.conversations import chat_caller  # aiohttp would slow down `roost --help`
 
 PROGRESS_INTERVAL_S = 10.0  # progress interval on stderr
 

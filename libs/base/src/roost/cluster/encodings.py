@@ -5,7 +5,7 @@ from typing import Final
 
 lazy import chardet
 
-_SPREADSHEET_ENCODINGS: Final = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252")
+_SPREADSHEET_ENCODINGS: Final = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252")
 
 
 def decoded(content: bytes, errors: str = "strict") -> str:
@@ -15,4 +15,5 @@ def decoded(content: bytes, errors: str = "strict") -> str:
 
 def table_encoding(content: bytes) -> str:
     """Return the encoding of a file that may also be in Windows-1252, such as a spreadsheet's export."""
-    return chardet.detect(content, include_encodings=_SPREADSHEET_ENCODINGS, max_bytes=len(content) + 1)["encoding"] or "utf-8"
+    found = chardet.detect(content, include_encodings=_SPREADSHEET_ENCODINGS, max_bytes=len(content) + 1, prefer_superset=False)["encoding"]
+    return "utf-8" if found is None or found == "ascii" else found  # `content` may be only the file's start

@@ -121,6 +121,11 @@ def test_other_encodings_and_spellings_give_the_same_limits(tmp_path, encoding):
     assert Tenants(tmp_path / "tenants.toml").limits("café.com") == TenantLimits(weight=2.5, at_once=8)
 
 
+def test_a_comment_may_have_any_encoding(tmp_path):
+    (tmp_path / "tenants.toml").write_bytes("# 営業、開発。\n[shop]\nat_once = 8\n".encode("shift-jis"))
+    assert Tenants(tmp_path / "tenants.toml").limits("shop").at_once == 8
+
+
 @pytest.mark.parametrize(
     ("text", "named"),
     [

@@ -205,9 +205,9 @@ def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
     """Parse a tenants file. Raises CannotStart, which names the line and the key."""
     try:
         content = path.read_bytes()
-        text = io.TextIOWrapper(io.BytesIO(content), table_encoding(content)).read()
-    except (OSError, UnicodeDecodeError) as error:
-        raise CannotStart(f"tenants file {path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+        text = io.TextIOWrapper(io.BytesIO(content), table_encoding(content), "replace").read()
+    except OSError as error:
+        raise CannotStart(f"tenants file {path} cannot be read: {error.strerror or error}") from error
     if not text.strip():  # as after an interrupted write, which must not lift every limit
         raise CannotStart(f"tenants file {path} is empty; restore it or, to lift all limits, write just [{OTHERS}]")
     try:

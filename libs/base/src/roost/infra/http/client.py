@@ -15,7 +15,8 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any, Final, NamedTuple, Self
+from functools import partial
+from typing import Any, Final, NamedTuple, Self, cast
 from urllib.parse import quote, urljoin, urlsplit
 
 import aiohttp
@@ -121,7 +122,7 @@ class HttpClient:
     new_socket: aiohttp.SocketFactoryType | None = None
 
     def __post_init__(self) -> None:
-        self._sessions: dict[URL | None, aiohttp.ClientSession] = {}  # by SOCKS proxy, which needs a connector of its own
+        self._sessions: dict[tuple[URL | None, bool], aiohttp.ClientSession] = {}  # by SOCKS proxy, and whether none is reused
         self._context: ssl.SSLContext | None = None
         self._is_closed = False
 
@@ -184,26 +185,28 @@ class HttpClient:
     async def _send_once(
         self, method: str, url: URL, headers: CIMultiDict[str], body: bytes | None, timeout_s: float, *, is_raw: bool
     ) -> aiohttp.ClientResponse:
-        """Send a request. Retry if the server had just closed the reused connection, in which case it never read the request."""
+        """Send a request. If a reused connection closes, as when the server had just given it up, try once more on a new one."""
         proxy = check_proxy(named) if self.proxy_for is not None and (named := self.proxy_for(str(url))) else None
         socks = proxy if proxy is not None and proxy.scheme in _SOCKS else None
         context = await self._tls_context() if url.scheme == "https" or (proxy is not None and proxy.scheme == "https") else True
         connect_s = min(self.connect_s or timeout_s, timeout_s)
         timeout = aiohttp.ClientTimeout(connect=_finite(connect_s), sock_read=_finite(timeout_s))
+        is_retry = False
         while True:
             _is_reused.set(False)
             try:
-                return await self._session(socks).request(
-                    method,
-                    url,
-                    headers=headers,
-                    data=io.BytesIO(body) if body and len(body) >= _WRITTEN_AT_ONCE_BYTES else body or None,
-                    timeout=timeout,
-                    ssl=context,
-                    proxy=None if socks else proxy,
-                    allow_redirects=False,
-                    auto_decompress=not is_raw,
-                )
+                async with asyncio.timeout(_finite(connect_s + 2 * timeout_s)):  # aiohttp has no limit for sending the body
+                    return await self._session(socks, is_fresh=is_retry).request(
+                        method,
+                        url,
+                        headers=headers,
+                        data=io.BytesIO(body) if body and len(body) >= _WRITTEN_AT_ONCE_BYTES else body or None,
+                        timeout=timeout,
+                        ssl=context,
+                        proxy=None if socks else proxy,
+                        allow_redirects=False,
+                        auto_decompress=not is_raw,
+                    )
             except aiohttp.ConnectionTimeoutError:
                 raise ConnectTimedOut(f"no connection within {connect_s:g} s") from None
             except aiohttp.ClientConnectorError as error:
@@ -214,8 +217,11 @@ class HttpClient:
             except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, aiohttp.ClientConnectionResetError) as error:
                 if not _is_reused.get():
                     raise aiohttp.ClientConnectionError("the server closed the connection without a response") from error
+                is_retry = True
             except _socks_errors(socks) as error:
                 raise ConnectFailed(f"the proxy: {message_of(error)}") from error
+            except TimeoutError:
+                raise aiohttp.SocketTimeoutError(f"no response within {timeout_s:g} s") from None
 
     async def _tls_context(self) -> ssl.SSLContext:
         if self._context is None:
@@ -226,29 +232,30 @@ class HttpClient:
             self._context = self._context or context  # connections are reused only with the same context
         return self._context
 
-    def _session(self, socks: URL | None) -> aiohttp.ClientSession:
+    def _session(self, socks: URL | None, *, is_fresh: bool) -> aiohttp.ClientSession:
         if self._is_closed:
             raise aiohttp.ClientConnectionError("the client has been closed")
-        if socks not in self._sessions:
-            self._sessions[socks] = aiohttp.ClientSession(
-                connector=self._connector(socks),
-                cookie_jar=aiohttp.CookieJar(unsafe=True) if self.keeps_cookies else aiohttp.DummyCookieJar(),
+        if (socks, is_fresh) not in self._sessions:
+            self._sessions[socks, is_fresh] = aiohttp.ClientSession(
+                connector=self._connector(socks, {"force_close": True} if is_fresh else {"keepalive_timeout": IDLE_S}),
+                cookie_jar=next((each.cookie_jar for each in self._sessions.values()), self._new_cookie_jar()),
                 request_class=_Request,
                 max_line_size=MAX_HEADER_BYTES,
                 max_field_size=MAX_HEADER_BYTES,
             )
-        return self._sessions[socks]
+        return self._sessions[socks, is_fresh]
 
-    def _connector(self, socks: URL | None) -> aiohttp.BaseConnector:
+    def _new_cookie_jar(self) -> aiohttp.abc.AbstractCookieJar:
+        return aiohttp.CookieJar(unsafe=True, quote_cookie=False) if self.keeps_cookies else aiohttp.DummyCookieJar()
+
+    def _connector(self, socks: URL | None, reuse: Mapping[str, Any]) -> aiohttp.BaseConnector:
         """Create a connector without a limit: the callers bound their requests."""
         if self.socket_path:
-            return _UnixConnector(self.socket_path, limit=0, keepalive_timeout=IDLE_S)
+            return _UnixConnector(self.socket_path, limit=0, **reuse)
         if socks is None:
-            return aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_S, use_dns_cache=False, socket_factory=self.new_socket)
+            return aiohttp.TCPConnector(limit=0, use_dns_cache=False, socket_factory=self.new_socket, **reuse)
         host, port = socks.host or "", socks.port or 1080
-        return aiohttp_socks.ProxyConnector(
-            host, port, username=socks.user, password=socks.password, rdns=True, limit=0, keepalive_timeout=IDLE_S
-        )
+        return aiohttp_socks.ProxyConnector(host, port, username=socks.user, password=socks.password, rdns=True, limit=0, **reuse)
 
     async def _disconnect(self) -> None:
         while self._sessions:
@@ -284,13 +291,20 @@ class _UnixConnector(aiohttp.UnixConnector):
 
 
 class _Request(aiohttp.ClientRequest):
-    """Tells its task whether its connection has been used before. aiohttp's tracing would cost a tenth of a request's CPU time."""
+    """Guards its connection, and tells its task whether that has been used before. aiohttp's tracing would cost a tenth of a request."""
 
     async def send(self, conn: Connection) -> aiohttp.ClientResponse:
-        marks = vars(conn.protocol)
-        _is_reused.set("has_roost_request" in marks)
-        marks["has_roost_request"] = True
+        protocol = cast("ResponseHandler", conn.protocol)  # its class depends on the connector
+        _is_reused.set("connection_lost" in vars(protocol))
+        vars(protocol).setdefault("connection_lost", partial(_connection_lost, protocol))
         return await super().send(conn)
+
+
+def _connection_lost(protocol: ResponseHandler, error: BaseException | None) -> None:
+    """Fail a body that breaks off. aiohttp takes a reset for the end of an unframed one, and waits forever after a malformed chunk."""
+    if (error or protocol.exception()) and (body := protocol._payload) is not None and not body.is_eof():  # noqa: SLF001
+        body.set_exception(aiohttp.ClientPayloadError("the response broke off"))
+    type(protocol).connection_lost(protocol, error)
 
 
 def _redirect_target(url: URL, location: str) -> URL:
