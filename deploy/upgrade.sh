@@ -115,6 +115,12 @@ if is_changing_networks; then
 fi
 if is_defined certificates; then docker compose up --no-deps --exit-code-from certificates certificates; fi
 up_if_running coordinator coordinator-2 coordinator-3 enrolment renewal
+# Gateways come before workers, since a gateway of 0.6.0 makes a call that newer workers lack.
+if is_running gateway-pod; then
+  replace_shared_gateways
+else
+  up_if_running gateway
+fi
 for number in 1 2 3; do
   if is_running "pod-$number" && is_running "worker-$number"; then
     announce_rollout "$(docker compose ps --quiet "worker-$number")"
@@ -134,11 +140,6 @@ for service in worker-1 worker-2 worker-3; do
   wait_until_ready "$(docker compose ps --quiet "$service")"
 done
 if is_running worker; then replace_extra_workers; fi
-if is_running gateway-pod; then
-  replace_shared_gateways
-else
-  up_if_running gateway
-fi
 if is_running prometheus; then up gateway-metrics prometheus; fi
 up_if_running grafana alertmanager
 for service in prometheus grafana alertmanager; do

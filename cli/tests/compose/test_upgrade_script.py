@@ -31,3 +31,12 @@ def test_a_move_to_another_network_keeps_alertmanager_and_the_extra_workers(tmp_
     assert "up --detach" in printed
     assert ("--profile alert" in printed) == has_more
     assert ("--scale worker=2" in printed) == has_more
+
+
+def test_a_rolling_upgrade_replaces_the_gateway_before_the_workers(tmp_path: Path) -> None:
+    (tmp_path / "docker").write_text(DOCKER.replace("INSECURE=true", "INSECURE=false"))
+    (tmp_path / "docker").chmod(0o755)
+    services = ["coordinator", "gateway", "worker-1"]
+    environment = {"PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}", "COMPOSE_FILE": "secure.yml", "RUNNING": " ".join(services)}
+    printed = subprocess.run([SCRIPT], env=environment, capture_output=True, text=True, check=True).stdout
+    assert [word for word in printed.split() if word in services] == services

@@ -113,14 +113,14 @@ def crash(nodes: int, seconds: float, seed: int, victims: int = 1) -> Row:
     for trial in range(max(1, int(seconds))):
         cluster = formed(seed + trial, nodes, state=state_cost, warm_s=1.5 + trial % 3)
         crashed = sample(cluster.running(), victims, cluster.rng)
-        deaths = _Deaths([victim.model for victim in crashed])
+        deaths = _Deaths([victim.name for victim in crashed])
         cluster.watchers.append(deaths)
         crashed_at = cluster.now
         for victim in crashed:
             cluster.crash(victim)
         while len(deaths.dead) < (nodes - victims) * victims and cluster.now < crashed_at + 60:
             cluster.run_until(cluster.now + 0.25)
-        suspected.append(max(min(at for (_, v), at in deaths.suspected.items() if v == victim.model) for victim in crashed) - crashed_at)
+        suspected.append(max(min(at for (_, v), at in deaths.suspected.items() if v == victim.name) for victim in crashed) - crashed_at)
         suspected_everywhere.append(max(deaths.suspected.values()) - crashed_at)
         first.append(min(deaths.dead.values()) - crashed_at)
         everywhere.append(max(deaths.dead.values()) - crashed_at)

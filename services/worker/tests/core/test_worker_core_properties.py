@@ -78,7 +78,7 @@ class CoreWorld(RuleBasedStateMachine):
     def seen(self) -> WorkerState:
         """Return the current report's content, without time-dependent fields."""
         state = self.reports.state(self.now, 0.0)
-        timed = {"tasks": None, "is_lone": False, "overdue_s": 0.0}
+        timed = {"tasks": None, "is_lone": False, "overdue_s": 0.0, "eviction_rank": 0}
         models = {name: replace(status, **timed) for name, status in state.models.items()}
         assert models == {status.name: status for status in one_pass(self.core, self.now)}
         assert self.core.statuses.pinned_bytes == sum(status.size_bytes for status in state.models.values() if status.is_pinned)

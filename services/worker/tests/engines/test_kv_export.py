@@ -108,7 +108,7 @@ async def test_tokens_held_back_for_a_stop_string_are_regenerated(engine: Engine
     assert read(rest).used_state
     # A server tokenizes the earlier text anew, so only the held tokens are sure to be the same.
     assert text_in([*tokens, *rest]).startswith(text_in(undisturbed if subject.spec.engine == "simulated" else undisturbed[:60]))
-    assert len([*tokens, *tokens_in(rest)]) == len(undisturbed)
+    assert max(rest[-1].completion_tokens, len([*tokens, *tokens_in(rest)])) == len(undisturbed)  # a server may hold the last back
 
 
 async def test_a_kv_cache_from_another_generation_is_not_used(engine: Engine, subject: Subject) -> None:

@@ -14,7 +14,6 @@ from roost.worker.engines.command.families.hub_model import hub_model_of
 from roost.worker.engines.command.families.parsers import parsers_for
 from roost.worker.engines.context import MemoryUse
 from roost.worker.engines.forward.server_quirks import tenant_priority_fields
-from roost.worker.engines.interface import Sampling
 from roost.worker.engines.openai.server_metrics import cache_tokens_in
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.recipes.facts import NO_FINDINGS, Facts, Machine, ServerRam
@@ -154,7 +153,7 @@ def test_a_tenant_cannot_pass_its_limit_by_the_servers_own_scale(preset, args, t
 def test_an_input_that_the_server_would_truncate_needs_its_whole_length():
     spec = recipe({}).spec
     body = json.dumps({"input": ["word " * 60_000], "truncate_prompt_tokens": -1}).encode()
-    fit = RequestFit(UpstreamBody(HttpRequest("/v1/embeddings", body), "m", spec), Sampling(1), 0)
+    fit = RequestFit(UpstreamBody(HttpRequest("/v1/embeddings", body), "m", spec), 0)
     assert fit.estimated_need(spec).required > 60_000
 
 

@@ -70,7 +70,7 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
         _CODE.INVALID_ARGUMENT, _CALLER, "The edit or restart would take a working model down.", {"field": str, "problem": str}
     ),
     errors.ContextExceeded: StatusMapping(
-        _CODE.INVALID_ARGUMENT, _CALLER, "The prompt does not fit the model's context, on `roost.api.v1`.", {"field": str, "problem": str}
+        _CODE.INVALID_ARGUMENT, _CALLER, "The prompt does not fit the model's context.", {"field": str, "problem": str}
     ),
     errors.UnknownModel: StatusMapping(
         _CODE.NOT_FOUND, _CALLER, "The model is in no catalogue. Similar names are suggested.", {"name": str, "nearest": _names}

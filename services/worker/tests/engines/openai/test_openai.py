@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import cast
@@ -9,14 +10,18 @@ from typing import cast
 import pytest
 from engine_subjects import API_KEY, openai_spec
 from hang_timeout import HANG_TIMEOUT_S
+from one_call import http_request
 from server_calls import forward, text_of
 from stub_model_server import CHUNK, FINISH, LISTING, StubServer, spec_of, stub_server
 
+from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NoCapacity
+from roost.relay.routes import HttpChunk
 from roost.worker.engines.interface import Stalled
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.upstream.connections import open_client
+from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server, TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
 
@@ -353,3 +358,15 @@ async def test_a_server_that_went_away_loses_the_model(engine: OpenAIEngine) -> 
 async def test_a_failed_wake_up_is_an_error(stub: StubServer, engine: OpenAIEngine) -> None:
     with pytest.raises(ModelLoadFailed, match="404"):
         await engine.load(spec_of(stub, residency="ollama"))
+
+
+async def test_a_chats_limit_gets_its_newer_name_once_if_the_server_asks_for_that(stub: StubServer, engine: OpenAIEngine) -> None:
+    model = await engine.load(spec := spec_of(stub))
+    problem = "Unsupported parameter: 'max_tokens' is not supported with this model. Use 'max_completion_tokens' instead."
+    stub.responses["/v1/chat/completions"] = (400, json.dumps({"error": {"message": problem}}))
+    stub.requests.clear()
+    body = UpstreamBody(http_request(Chat((ChatMessage("user", "hi"),)), 5), spec.name, spec)
+    assert [event.status async for event in model.forward(body, "", None) if isinstance(event, HttpChunk)] == [400]
+    sent = [json.loads(each.partition(" ")[2]) for each in stub.requests]
+    assert [(each.get("max_tokens"), each.get("max_completion_tokens")) for each in sent] == [(5, None), (None, 5)]
+    assert "top_p" not in sent[0]  # the request is greedy

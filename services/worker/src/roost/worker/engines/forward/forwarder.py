@@ -308,8 +308,8 @@ class _Forwarded:
             self._prefers_rerun = self._is_stopped = False
             return None
         rest = await self._final_chunks(self._request, self._call)
-        is_rejected = bool(rest) and rest[0].status in (400, 422)
-        return None if is_rejected and self._trial.should_retry(rest[0].body.decode(errors="replace")) else rest
+        problem = rest[0].body.decode(errors="replace") if rest and rest[0].status in (400, 422) else ""
+        return None if problem and (self._trial.should_retry(problem) or self._request.rename_limit(problem)) else rest
 
     async def _new_relay(self) -> ResponseRelay:
         request, kind = self._request, self._traits.kind

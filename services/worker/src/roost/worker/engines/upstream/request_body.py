@@ -268,6 +268,13 @@ class UpstreamBody:
             self._continue(fields, *sent)
         return join_object(fields)
 
+    def rename_limit(self, problem: str) -> bool:
+        """Take a server's error. If that asks for the newer name of a chat's `max_tokens`, use it and return True."""
+        if self.route is not CHAT or "max_tokens" not in self._fields or "use 'max_completion_tokens'" not in problem.lower():
+            return False
+        self._fields.setdefault("max_completion_tokens", self._fields.pop("max_tokens"))
+        return True
+
     def _continue(self, fields: Fields, text: str, tokens: int) -> None:
         if self.route is CHAT:
             continue_chat(fields, text)
@@ -316,6 +323,8 @@ def _apply_settings(fields: Fields, settings: RequestSettings, route: Route) -> 
 
 
 def _disable_unset_filters(fields: Fields, spec: ModelSpec) -> None:
+    if value_of(fields, "temperature", float) == 0:  # no filter applies, and some providers reject one beside a temperature
+        return
     fields.setdefault("top_p", raw(1.0))
     if spec.engine == LLAMA_SERVER:
         fields.setdefault("top_k", raw(0))
