@@ -22,7 +22,8 @@ from tournament.ablation import FLOOR_S, KINDS, AblationCase, AblationScore, ran
 from roost.cluster.errors import InvalidField
 from roost.scheduler.tuning.rules import RULES
 from roost.scheduler.tuning.values import Tuning
-from roost.sim.traces import UnreadableTrace, read_trace
+from roost.sim.trace_files.table import UnreadableTrace
+from roost.sim.traces import read_trace
 
 DEFAULT, NOISE = "default", "noise"
 GROUPS = (

@@ -37,7 +37,7 @@ from roost.cluster.worker_state import (
     WorkerState,
 )
 from roost.console.pages import console
-from roost.coordinator.connections import Connections, Welcome
+from roost.coordinator.connections import Connections
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.servicer import CoordinatorServicer
 from roost.coordinator.worker_events import WorkerEvents
@@ -62,6 +62,7 @@ from roost.scheduler_driver.servicer import SchedulerApi, SchedulerServicer
 from roost.scheduler_driver.shell import DeciderShell
 from roost.scheduler_driver.sidecars import Sidecars
 from roost.v1 import scheduler_pb2, worker_pb2
+from roost.v1.coordinator_pb2 import Welcome
 from roost.v1.coordinator_pb2_grpc import add_CoordinatorServicer_to_server
 from roost.v1.scheduler_pb2 import ScheduleRequest as Request
 from roost.v1.scheduler_pb2 import ScheduleResponse as Response
@@ -173,7 +174,8 @@ async def serve(reports: list[WorkerState], policy: str, front: Front, security:
     driver = DeciderShell(scheduler, clock=time.monotonic, observers=[metrics])
     streams, stop, log = WorkerStreams("c"), StopSignal("the benchmark"), get_logger().bind()
     plane = WorkerEvents(driver, metrics=metrics, log=log)
-    connections = Connections(plane, streams, welcome=Welcome(1, 3600), stop=stop, revoked=None)
+    welcome = Welcome(coordinator_epoch=1, dead_after_s=3600, takes_changes=True)
+    connections = Connections(plane, streams, welcome=welcome, stop=stop, revoked=None)
     operations = Operations(driver, streams, metrics=metrics.commands, log=log)
     coordinator = CoordinatorServicer(plane, connections, operations, Sidecars(), command_timeout_s=1.0)
     servicer = SchedulerServicer(SchedulerApi(driver, stop=stop), plane=scheduler_pb2.PLANE_CENTRAL)

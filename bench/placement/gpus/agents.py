@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from gpus.roost_runs import Settings, cluster_of, with_size, without_sizes
 from gpus.traffic import CARD_BYTES, MODELS, Model
 from roost.sim import Ask, Simulation
-from roost.sim.load.traffic import OpenSource
+from roost.sim.load.traffic import OpenSource, TrafficParts
 from roost.sim.prefix_trace import Subagents, TracedConversation
 from roost.sim.traces import read_prefix_trace
 
@@ -48,7 +48,7 @@ def run_agents(folder: Path, seed: int, gpus: int, per_worker: int, agents: int,
     times = sorted([rng.uniform(0.0, DURATION_S) for _ in range(round(QUIET_RATE * DURATION_S))])
     popularity = [1 / rank for rank in range(1, QUIET_MODELS + 1)]
     asks = [Ask(at_s, rng.choices(range(1, QUIET_MODELS + 1), popularity)[0], 1000, 200) for at_s in times]
-    OpenSource(simulation.agenda, simulation.ledger, simulation._clients, 1, iter(asks)).begin(None, DURATION_S)  # noqa: SLF001
+    OpenSource(TrafficParts(simulation.agenda, simulation.ledger, simulation._clients, 1), iter(asks)).begin(None, DURATION_S)  # noqa: SLF001
 
     run = simulation.run(duration_s=DURATION_S)
     log = run.ledger

@@ -26,7 +26,8 @@ from roost.scheduler.registry import DEFAULT_POLICY
 from roost.scheduler.tuning.values import Tuning
 from roost.sim.seeds import rng_for
 from roost.sim.summary import quantile
-from roost.sim.traces import TraceRow, models_of
+from roost.sim.trace_files.formats import TraceRow
+from roost.sim.traces import models_of
 from roost.sim.workload import Ask
 from tournament.regimes import UNLIKE, Regime, endless_regimes
 

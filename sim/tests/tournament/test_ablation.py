@@ -6,7 +6,7 @@ import pytest
 from tournament.ablation import KINDS, NOISY, QUIET, TENANTS, TRACES, random_cases, relative_change
 
 from roost.scheduler.tuning.rules import RULES
-from roost.sim.traces import TraceRow
+from roost.sim.trace_files.formats import TraceRow
 
 TRACE = [TraceRow(arrival_s=number**1.5, model="", prompt_tokens=10, output_tokens=1 + number % 7) for number in range(400)]
 CASES = {case.kind: case for case in random_cases(len(KINDS), 3, max_requests=200, traces=[TRACE])}

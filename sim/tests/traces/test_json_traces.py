@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from roost.sim import Simulation
-from roost.sim.traces import UnreadableTrace, read_prefix_trace, read_trace
+from roost.sim.trace_files.table import UnreadableTrace
+from roost.sim.traces import read_prefix_trace, read_trace
 
 LENGTHS = {"input_length": 64, "output_length": 5}
 MOONCAKE = {"hash_ids": [0]}

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from roost.sim import BatchingServer, PrefixTrace, Simulation, named_models
-from roost.sim.traces import UnreadableTrace, read_prefix_trace, read_trace
+from roost.sim.trace_files.table import UnreadableTrace
+from roost.sim.traces import read_prefix_trace, read_trace
 
 Json = dict[str, Any]
 MOONCAKE = {"timestamp": 0, "input_length": 1100, "output_length": 5, "hash_ids": [0, 1, 2]}

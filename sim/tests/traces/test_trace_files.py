@@ -7,7 +7,9 @@ import lzma
 import pytest
 
 from roost.sim import traces
-from roost.sim.traces import TraceRow, UnreadableTrace, read_trace
+from roost.sim.trace_files.formats import TraceRow
+from roost.sim.trace_files.table import UnreadableTrace
+from roost.sim.traces import read_trace
 
 HEADER = "arrival_s,model,prompt_tokens,output_tokens\n"
 PLAIN = HEADER + "0.5,modèle,1200,5\n1234.25,b,13,1999\n"

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from roost.sim.traces import TraceRow, models_of, read_trace, round_robin, scaled, skew_of, stripe
+from roost.sim.trace_files.formats import TraceRow
+from roost.sim.traces import models_of, read_trace, round_robin, scaled, skew_of, stripe
 
 TRACES = Path(__file__).parents[4] / "shared/traces"
 needs_traces = pytest.mark.skipif(not TRACES.is_dir(), reason=f"no traces at {TRACES}")

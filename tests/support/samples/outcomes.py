@@ -7,7 +7,8 @@ from roost.cluster.decision import PlacementRequest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.scheduler.placer import Placer
-from roost.scheduler.policies.policy import Choice, Policy, QueueState, unpriced_choice
+from roost.scheduler.policies.choice import Choice, QueueState
+from roost.scheduler.policies.policy import Policy
 from roost.scheduler.state.fleet import Fleet
 from roost.sim import Reports, Simulation, exponential, poisson, zipf
 
@@ -23,7 +24,7 @@ class LastByName(Policy):
     def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
         del queue_state
         able = [each for each in self._fleet.candidates() if each.node_id not in request.excluded]
-        return unpriced_choice(max(able, key=lambda each: each.node_id)) if able else None
+        return Choice(max(able, key=lambda each: each.node_id)) if able else None
 
 
 def simulated(plane: str, requests: int) -> str:

@@ -30,7 +30,9 @@ from roost.sim.prefix_trace import DEFAULT_AGENTS, PrefixTrace, TracedRequest, r
 from roost.sim.run import Run
 from roost.sim.simulation import Simulation
 from roost.sim.summary import Summary, evenness, mean_by_worker, summarize
-from roost.sim.traces import Skew, TraceRow, UnreadableTrace, models_of, read_any_trace, round_robin, scaled, skew_of, stripe
+from roost.sim.trace_files.formats import TraceRow
+from roost.sim.trace_files.table import UnreadableTrace
+from roost.sim.traces import Skew, models_of, read_any_trace, round_robin, scaled, skew_of, stripe
 from roost.sim.workers.gpus import GPU_BYTES
 from roost.sim.workers.models import equal_models, named_models
 from roost.sim.workload import Ask, trace_asks

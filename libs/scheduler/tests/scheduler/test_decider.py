@@ -21,7 +21,7 @@ from roost.scheduler.effects import ResultEffect
 from roost.scheduler.inputs import Reported, ReportTimeoutCheck
 from roost.scheduler.plans.plan import PlannedLoad
 from roost.scheduler.plans.replication.controller import ReplicaController
-from roost.scheduler.policies.policy import Deferral
+from roost.scheduler.policies.choice import Deferral
 from roost.scheduler.queueing.dispatcher import RETRY_S
 from roost.scheduler.registry import policy_names
 from roost.scheduler.state.reservations import LOAD_COMMAND_TIMEOUT_S

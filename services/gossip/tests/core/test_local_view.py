@@ -14,8 +14,8 @@ from roost.cluster.worker_state import CatalogueModel, Liveness, ModelFailure, M
 from roost.gossip.core.local_view import ARRIVAL_S, LocalView, sidecar_scheduler_config
 from roost.gossip.core.records import DemandRecord, records_of
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.events import ColdChanged, HotChanged, MemberChanged, MemberTransition, Peer
-from roost.gossip.protocol.messages import Status
+from roost.gossip.protocol.events import ColdChanged, HotChanged, MemberChanged, MemberTransition
+from roost.gossip.protocol.messages import MemberEntry, Status
 from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
 from roost.scheduler.decider import Decider
@@ -36,7 +36,7 @@ class World:
         self.decider = Decider(view, sidecar_scheduler_config("g", "expected-wait"), rng=random.Random(1))
         self.local = LocalView(self.decider.handle_event, view.entries, self, self.counters, read=record_from_bytes, wall_offset_s=1000.0)
 
-    def peers(self) -> tuple[Peer, ...]:
+    def peers(self) -> tuple[MemberEntry, ...]:
         return ()
 
     def load_of(self, name: str, now: float) -> tuple[Load, float] | None:
@@ -47,7 +47,7 @@ class World:
         return self.records.get(name, {})
 
     def member(self, transition: MemberTransition, status: Status, name: str = "worker-1") -> None:
-        self.local.handle_node_event(MemberChanged(transition, Peer(name, ("127.0.0.1", 1), 1, 0, status)))
+        self.local.handle_node_event(MemberChanged(transition, MemberEntry(name, ("127.0.0.1", 1), 1, 0, status)))
 
     def publishes(self, name: str = "worker-1", *, liveness: Liveness = Liveness.LIVE, **fields: object) -> None:
         state = WorkerState(name, **{"models": {"a": ModelStatus("a", ModelPhase.READY)}, "epoch": 1, **fields})  # type: ignore[arg-type]

@@ -20,7 +20,7 @@ from roost.infra.errors import from_rpc_error
 from roost.infra.process.startup import CannotStart
 from roost.infra.tls import TlsFiles
 from roost.scheduler_driver.admin.commands import Drain
-from roost.scheduler_driver.admin.streams import CommandIds
+from roost.scheduler_driver.admin.streams import command_ids
 from roost.v1 import coordinator_pb2, gossip_pb2, messages_pb2, scheduler_pb2
 
 from .sidecars import Member, cluster, liveness, ready_on, running
@@ -290,7 +290,7 @@ async def test_a_sidecar_whose_certificate_is_not_trusted_is_named(tmp_path: Pat
         await one.await_state(lambda _: bool(sidecar_of(one.running.driver.node.keys_of("worker-2")).grpc_address))
         own, others = one.running.worker, OtherSidecars(one.running.driver.node, None)
         with pytest.raises(WorkerUnreachable, match=r"127\.0\.0\.1:\d+"):
-            await SidecarCommandRouter(own, others, one.running.events, ids=CommandIds("t")).command("worker-2", Drain(), 5.0)
+            await SidecarCommandRouter(own, others, one.running.events, ids=command_ids("t")).command("worker-2", Drain(), 5.0)
 
 
 async def test_an_unreadable_peer_tls_file_is_reported_at_startup(tmp_path: Path) -> None:

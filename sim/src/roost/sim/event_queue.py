@@ -61,9 +61,3 @@ class EventQueue:
         self.handled = handled
         if end > self.now and (due or end <= 0):
             self.now = end
-
-    def __len__(self) -> int:
-        return len(self._soon) + len(self._later)
-
-    def __repr__(self) -> str:
-        return f"<EventQueue at {self.now:.3f} s, {len(self)} pending, {self.handled} done>"

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import NamedTuple
 
 from roost.cluster.prefix import TOKEN_BYTES, PromptHashes, TextBytes, block_ends
@@ -16,10 +16,7 @@ class BlockIds(NamedTuple):
 
     def expand(self) -> list[int]:
         """Return one id for each block."""
-        ids: list[int] = []
-        for run in self.runs:
-            ids.extend(run)
-        return ids
+        return list(chain.from_iterable(self.runs))
 
     def scoped(self, scope: str) -> BlockIds:
         """Return ids that match only those of the same scope."""

@@ -4,7 +4,7 @@ Simulated runs and runs on real processes use the same records, so that one summ
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 HIT: Final = "hit"  # the model was ready when the request reached the worker
@@ -14,8 +14,6 @@ FAILED: Final = "failed"  # the request was lost after it started, or no schedul
 REFUSED: Final = "refused"  # the scheduler or the workers rejected the request
 RESULTS: Final = (HIT, COLD_START, JOIN, FAILED, REFUSED)
 SERVED: Final = (HIT, COLD_START, JOIN)
-
-_NO_TOTALS: Mapping[str, float] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,4 +72,4 @@ class RunRecord:
     requests: tuple[RequestRecord, ...]
     samples: tuple[WorkerSample, ...] = ()
     events: tuple[tuple[float, str], ...] = ()
-    totals: Mapping[str, float] = field(default_factory=lambda: _NO_TOTALS)
+    totals: Mapping[str, float] = frozendict()

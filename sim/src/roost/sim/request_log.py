@@ -104,6 +104,3 @@ class RequestLog:
 
     def __len__(self) -> int:
         return self._opened
-
-    def __repr__(self) -> str:
-        return f"<RequestLog {len(self)} requests, {len(self) - self.closed} open>"

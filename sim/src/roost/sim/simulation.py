@@ -22,7 +22,7 @@ from roost.sim.load.arrivals import Arrivals, ClosedLoop, Renewal
 from roost.sim.load.clients import NO_DELAYS, ClientConfig, Clients, Delays
 from roost.sim.load.distributions import Distribution, Popularity, uniform
 from roost.sim.load.replay import ReplaySource
-from roost.sim.load.traffic import AgentSource, ClosedSource, OpenSource, TrafficSource
+from roost.sim.load.traffic import AgentSource, ClosedSource, OpenSource, TrafficParts, TrafficSource
 from roost.sim.planes import central, gossip
 from roost.sim.planes.factory import ControlPlaneBuilder, GossipSetting, SchedulerFactory, choose_view_config
 from roost.sim.planes.report_links import Reports
@@ -226,20 +226,20 @@ class Simulation:
             raise ValueError(f"popularity covers {len(popularity.shares)} models but there are {len(specs)}")
         lengths = (tokens or Tokens()) if self.is_served_by_tokens else tokens
         sampler = RequestSampler(seed, popularity, lengths, drawn_service)
-        parts = self.agenda, self.ledger, self._clients, min(workers, setting.entries_of(workers))
+        parts = TrafficParts(self.agenda, self.ledger, self._clients, min(workers, setting.entries_of(workers)))
         self._traffic: TrafficSource
         if isinstance(trace, PrefixTrace):
             check_prefix_trace(trace)
-            self._traffic = ReplaySource(*parts, trace=trace, service=drawn_service, seed=seed)
+            self._traffic = ReplaySource(parts, trace=trace, service=drawn_service, seed=seed)
         elif arrivals is None:
-            self._traffic = OpenSource(*parts, with_service(checked_trace(trace or (), len(self.ledger.models)), drawn_service, seed))
+            self._traffic = OpenSource(parts, with_service(checked_trace(trace or (), len(self.ledger.models)), drawn_service, seed))
         elif isinstance(arrivals, AgentLoop):
-            self._traffic = AgentSource(*parts, loop=arrivals, sampler=sampler, models=len(specs), seed=seed)
+            self._traffic = AgentSource(parts, loop=arrivals, sampler=sampler, models=len(specs), seed=seed)
         elif isinstance(arrivals, ClosedLoop):
-            self._traffic = ClosedSource(*parts, loop=arrivals, sampler=sampler, rng=rng_for(seed, "think"))
+            self._traffic = ClosedSource(parts, loop=arrivals, sampler=sampler, rng=rng_for(seed, "think"))
         else:
             stream = Renewal(arrivals) if isinstance(arrivals, Distribution) else arrivals
-            self._traffic = OpenSource(*parts, sampled_requests(stream, rng_for(seed, "arrivals"), sampler))
+            self._traffic = OpenSource(parts, sampled_requests(stream, rng_for(seed, "arrivals"), sampler))
         self._has_run, self._has_trace = False, trace is not None
 
     def _timing_model(self, loads: Loads, speeds: Mapping[str, SimulatedSpeed], servers: Servers, first_token_share: float) -> TimingModel:
@@ -326,9 +326,6 @@ class Simulation:
     def note(self, what: str) -> None:
         """Append the text `what` to `events`, the simulation's timeline, at the current virtual time."""
         self.events.append((self.agenda.now, what))
-
-    def __repr__(self) -> str:
-        return f"<Simulation {self.plane_name} {self.policy} seed {self.seed}, {len(self.machines)} workers, {self.agenda!r}>"
 
 
 @contextmanager

@@ -15,21 +15,6 @@ from roost.sim.trace_files.formats import MINUTE_S, TraceRow, read_entries
 from roost.sim.trace_files.mooncake import NO_BLOCKS
 from roost.sim.trace_files.table import UnreadableTrace
 
-__all__ = [
-    "MAX_ROWS",
-    "Skew",
-    "TraceRow",
-    "UnreadableTrace",
-    "models_of",
-    "read_any_trace",
-    "read_prefix_trace",
-    "read_trace",
-    "round_robin",
-    "scaled",
-    "skew_of",
-    "stripe",
-]
-
 MAX_ROWS: Final = 20_000_000  # about 2 GB in memory
 
 

@@ -9,7 +9,7 @@ from roost.cluster.decision import Tenant
 from roost.sim.load.arrivals import Arrivals
 from roost.sim.load.distributions import Distribution, Popularity, lognormal
 from roost.sim.seeds import rng_for
-from roost.sim.traces import TraceRow
+from roost.sim.trace_files.formats import TraceRow
 
 
 class Ask(NamedTuple):

@@ -495,9 +495,6 @@ class Decider:
         self._timeouts = [(self._check_at(each, each.since), each.number, each) for each in self._tickets()]
         heapq.heapify(self._timeouts)
 
-    def __repr__(self) -> str:
-        return f"<Decider {self.placer!r}, {self.dispatcher!r}>"
-
 
 def _gained_capability(before: WorkerEntry | None, after: WorkerEntry) -> bool:
     """Return whether the worker can take requests that it could not before: it became available or can load more models."""

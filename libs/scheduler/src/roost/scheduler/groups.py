@@ -18,7 +18,7 @@ from roost.cluster.worker_state import MIN_READY_IN_S
 from roost.scheduler.cost.turns import TURN_RULE
 from roost.scheduler.placer import Placer
 from roost.scheduler.planning import Planner
-from roost.scheduler.policies.policy import Choice, Deferral, QueueState
+from roost.scheduler.policies.choice import Choice, Deferral, QueueState
 from roost.scheduler.queueing.dispatcher import Dispatcher
 from roost.scheduler.queueing.model_queue import Ticket
 from roost.scheduler.state.failures import exclude_skipped

@@ -31,7 +31,7 @@ from roost.scheduler.explain.records import (
 )
 from roost.scheduler.forecast.forecaster import Forecaster
 from roost.scheduler.plans.plan import PlanContext
-from roost.scheduler.policies.policy import Choice, Deferral, QueueState
+from roost.scheduler.policies.choice import Choice, Deferral, QueueState
 from roost.scheduler.queueing.deadlines import check_worker_wait
 from roost.scheduler.queueing.fairness import EMPTY_SHARES, Shares, SharesSnapshot
 from roost.scheduler.registry import DEFAULT_POLICY, MakePolicy, policy_factory
@@ -511,6 +511,3 @@ class Placer:
         self._eviction.prices.now = now
         if now >= self._reservations.next_expiry:
             self._tracker.expire(now)
-
-    def __repr__(self) -> str:
-        return f"<Placer {self.policy}, {self.fleet!r}, {self._reservations!r}, {self.statistics!r}>"

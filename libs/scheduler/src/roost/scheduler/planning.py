@@ -14,7 +14,7 @@ from roost.scheduler.placer import Placer
 from roost.scheduler.plans.background import BackgroundPlanner, owner_of
 from roost.scheduler.plans.plan import Plan, PlannedLoad
 from roost.scheduler.plans.registry import SHARED_PLANS, background_plans, enabled_plans
-from roost.scheduler.policies.policy import Choice, Deferral
+from roost.scheduler.policies.choice import Choice, Deferral
 from roost.scheduler.queueing.overdue import OverdueWork
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.failures import exclude_skipped

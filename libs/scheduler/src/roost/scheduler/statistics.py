@@ -18,6 +18,7 @@ _HIT = CacheResult.HIT
 _COLD_START = CacheResult.COLD_START
 _JOIN = CacheResult.JOIN
 _SETTLED, _AS_HIT, _AS_COLD_START, _AS_JOIN = 0, 1, 2, 3  # values in the ring
+_RESULT_OF = {_AS_HIT: _HIT, _AS_COLD_START: _COLD_START, _AS_JOIN: _JOIN}
 
 
 class PlacementStatistics:
@@ -109,11 +110,7 @@ class PlacementStatistics:
         if index < 0:
             return None
         expected, self._provisional[index] = self._provisional[index], _SETTLED
-        if expected == _SETTLED:
-            return None
-        if expected == _AS_HIT:
-            return _HIT
-        return _JOIN if expected == _AS_JOIN else _COLD_START
+        return _RESULT_OF.get(expected)
 
     def _count(self, result: CacheResult, by: int) -> None:
         if result is _HIT:
@@ -122,6 +119,3 @@ class PlacementStatistics:
             self.cold_starts += by
         else:
             self.joins += by
-
-    def __repr__(self) -> str:
-        return f"<PlacementStatistics {self.total_requests} requests: {self.hits} hits, {self.cold_starts} cold starts, {self.joins} joins>"

@@ -1,7 +1,7 @@
 """Observers of a scheduler's inputs and outputs, used for metrics, logging and recording. They never change its state."""
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import Concatenate, Protocol
 
 from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError
@@ -34,7 +34,8 @@ class Observer(Protocol):
         del now, effects
 
 
-def overridden_methods(observers: Sequence[object], name: str) -> list[object]:
-    """Return the bound method `name` of each observer that overrides it."""
+def overridden_methods[**P](observers: Sequence[object], hook: Callable[Concatenate[Observer, P], None]) -> list[Callable[P, None]]:
+    """Return the bound method of each observer that overrides `hook`, a method of `Observer`."""
+    name = hook.__name__
     found = [(observer, getattr(type(observer), name, None)) for observer in observers]
-    return [getattr(observer, name) for observer, method in found if method is not None and method is not getattr(Observer, name)]
+    return [getattr(observer, name) for observer, method in found if method is not None and method is not hook]

@@ -131,10 +131,7 @@ class SchedulerApi:
         return self._shell.now
 
 
-StateFingerprint = tuple[int, ...]
-
-
-def _fingerprint(state: SchedulerState) -> StateFingerprint:
+def _fingerprint(state: SchedulerState) -> tuple[int, ...]:
     """Return a value that `watch` compares to decide when to send an update. It changes exactly when the streamed cluster state does."""
     view, placer, *_ = state
     counts = placer.statistics

@@ -7,7 +7,7 @@ request is removed from the queue.
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import RoostError, UnknownModel
@@ -65,23 +65,11 @@ class DeciderShell:
         self._futures: dict[Ticket, asyncio.Future[Decision]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._event_callbacks = cast(
-            "list[Callable[[SchedulerInput, float, Sequence[Effect]], None]]", overridden_methods(observers, Observer.record_event.__name__)
-        )
-        self._request_callbacks = cast(
-            "list[Callable[[PlacementRequest, float, Decision | Ticket | RoostError, float], None]]",
-            overridden_methods(observers, Observer.record_request.__name__),
-        )
-        self._preview_callbacks = cast(
-            "list[Callable[[PlacementRequest, float, Decision | RoostError], None]]",
-            overridden_methods(observers, Observer.record_dry_run.__name__),
-        )
-        self._cancel_callbacks = cast(
-            "list[Callable[[Ticket, float], None]]", overridden_methods(observers, Observer.record_cancel.__name__)
-        )
-        self._timer_callbacks = cast(
-            "list[Callable[[float, Sequence[Effect]], None]]", overridden_methods(observers, Observer.record_timer.__name__)
-        )
+        self._event_callbacks = overridden_methods(observers, Observer.record_event)
+        self._request_callbacks = overridden_methods(observers, Observer.record_request)
+        self._preview_callbacks = overridden_methods(observers, Observer.record_dry_run)
+        self._cancel_callbacks = overridden_methods(observers, Observer.record_cancel)
+        self._timer_callbacks = overridden_methods(observers, Observer.record_timer)
 
     @property
     def now(self) -> float:

@@ -9,7 +9,7 @@ from roost.cluster.decision import Cost, PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.scheduler.plans.plan import PlannedLoad
 from roost.scheduler.plans.replication.controller import RECHECK_S, ReplicaController
-from roost.scheduler.policies.policy import Choice, Deferral
+from roost.scheduler.policies.choice import Choice, Deferral
 from roost.scheduler.tuning.values import DEFAULT_TUNING
 
 LOAD_S = 0.4

@@ -9,7 +9,7 @@ from placement_cases import GB, Case, worker
 from roost.cluster.decision import Cost, PlacementRequest
 from roost.cluster.worker_state import CatalogueModel, ModelTiming, WorkerState
 from roost.scheduler.plans.replication.controller import ReplicaController
-from roost.scheduler.policies.policy import Deferral
+from roost.scheduler.policies.choice import Deferral
 
 CATALOGUE = tuple(CatalogueModel(name, "simulated", 5 * GB) for name in "abcd")
 UNEVEN = {"a": 7, "b": 5, "c": 2, "d": 3}  # requests a second

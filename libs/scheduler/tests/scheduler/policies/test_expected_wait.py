@@ -13,9 +13,9 @@ from roost.cluster.replica import Replica
 from roost.cluster.work import ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
 from roost.scheduler.cost.demand import swap_delay_s
+from roost.scheduler.policies.choice import Deferral, QueueState
 from roost.scheduler.policies.expected_wait.policy import ExpectedWait
 from roost.scheduler.policies.expected_wait.replicas import ReadyWorkerKeys
-from roost.scheduler.policies.policy import Deferral, QueueState
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.tuning.values import DEFAULT_TUNING
 

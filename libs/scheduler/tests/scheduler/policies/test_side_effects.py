@@ -13,7 +13,7 @@ import roost.scheduler.state.candidate as candidate_module
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import DeadlineImpossible
 from roost.scheduler.placer import Placer
-from roost.scheduler.policies.policy import Choice, QueueState
+from roost.scheduler.policies.choice import Choice, QueueState
 from roost.scheduler.registry import policy_names
 from roost.scheduler.state.candidate import Candidate
 

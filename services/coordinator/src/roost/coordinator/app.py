@@ -21,7 +21,7 @@ from roost.coordinator.admin.pulls import complete_pulls
 from roost.coordinator.admin.records_servicer import RecordsServicer
 from roost.coordinator.admin.servicer import ConfigServicer
 from roost.coordinator.admin.uploads import Uploads
-from roost.coordinator.connections import Connections, Welcome
+from roost.coordinator.connections import Connections
 from roost.coordinator.dial_requests import DialRequests
 from roost.coordinator.lease.election import Election
 from roost.coordinator.lease.kubernetes import LeaseElection, in_cluster_api_server
@@ -61,6 +61,7 @@ from roost.scheduler_driver.servicer import SchedulerApi, SchedulerServicer
 from roost.scheduler_driver.shell import DeciderShell
 from roost.scheduler_driver.sidecars import Sidecars
 from roost.v1 import admin_pb2_grpc, coordinator_pb2_grpc, records_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
+from roost.v1.coordinator_pb2 import Welcome
 lazy from roost.coordinator.database.connection import Database  # SQLAlchemy takes 0.2 s to import
 
 SCHEDULER: Final = "roost.v1.Scheduler"
@@ -225,9 +226,8 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
 
     shell = DeciderShell(decider, clock=time.monotonic, observers=observers, load=send_command, why_skipped=catalogue.file.why_skipped)
     events = WorkerEvents(shell, metrics=metrics, log=log)
-    connections = Connections(
-        events, streams, welcome=Welcome(epoch, settings.dead_after_s), stop=stop, revoked=revoked_by(settings.tls_authority)
-    )
+    welcome = Welcome(coordinator_epoch=epoch, dead_after_s=settings.dead_after_s, takes_changes=True)
+    connections = Connections(events, streams, welcome=welcome, stop=stop, revoked=revoked_by(settings.tls_authority))
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
     sidecars = _sidecars_of(settings)
     tenants = Tenants(settings.tenants)

@@ -6,7 +6,6 @@ not affect the worker's liveness.
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.worker_state import WorkerState
@@ -15,19 +14,13 @@ from roost.coordinator.worker_streams import WorkerStreams
 from roost.infra.auth.revocations import CHECK_S, RevokedCertificates
 from roost.infra.rpc.incoming import Incoming
 from roost.infra.rpc.streams import StopSignal, Write
+from roost.scheduler.inputs import Forgotten, StreamEnded, StreamLost
 from roost.scheduler_driver.admin.commands import Command
 from roost.scheduler_driver.admin.streams import WorkerMessage, first_report, serve_stream
+from roost.v1.coordinator_pb2 import Welcome
 
 MAX_CUTOFFS: Final = 10_000
 BREAK_DETECTION_S: Final = 0.1  # a broken stream resembles a clean close until gRPC cancels the call a moment later
-
-
-@dataclass(frozen=True, slots=True)
-class Welcome:
-    """The coordinator's first message to a worker. `coordinator_epoch` changes when the coordinator restarts."""
-
-    coordinator_epoch: int
-    dead_after_s: float
 
 
 MessageToWorker = Welcome | Command
@@ -53,7 +46,7 @@ class Connections:
             for name, cutoff in list(self._cutoffs.items()):
                 if name not in self._streams and self._cutoff_of(name) != cutoff:
                     del self._cutoffs[name]
-                    self._events.worker_removed(name)
+                    self._events.shell.handle_event(Forgotten(name))
 
     async def serve(
         self, messages: Incoming[WorkerMessage], write: Write[MessageToWorker], on_open: Callable[[], None] = lambda: None
@@ -90,8 +83,8 @@ class Connections:
             is_clean_close = True
         finally:
             if self._streams.close(stream) and not self._stop.is_set:
-                ended = self._events.stream_ended if is_clean_close else self._events.stream_lost
-                ended(stream.worker_id, stream.epoch, stream.number)
+                ended = StreamEnded if is_clean_close else StreamLost
+                self._events.shell.handle_event(ended(stream.worker_id, stream.epoch, stream.number))
 
     def _cutoff_of(self, worker_id: str) -> int:
         return 0 if self._revoked is None else self._revoked.cutoff(f"worker/{worker_id}")

@@ -7,7 +7,7 @@ from functools import partial
 from grpc import aio
 
 from roost.cluster.errors import InvalidField
-from roost.coordinator.connections import Connections, MessageToWorker, Welcome
+from roost.coordinator.connections import Connections, MessageToWorker
 from roost.coordinator.dial_requests import DialRequests, WorkerReach
 from roost.coordinator.reachability import Reachability
 from roost.coordinator.worker_events import WorkerEvents
@@ -97,9 +97,6 @@ def _decode_message(message: coordinator_pb2.ConnectRequest, reports: ReportRead
 
 
 def _encode_message(message: MessageToWorker) -> coordinator_pb2.ConnectResponse:
-    if isinstance(message, Welcome):
-        welcome = coordinator_pb2.Welcome(
-            coordinator_epoch=message.coordinator_epoch, dead_after_s=message.dead_after_s, takes_changes=True
-        )
-        return coordinator_pb2.ConnectResponse(welcome=welcome)
+    if isinstance(message, coordinator_pb2.Welcome):
+        return coordinator_pb2.ConnectResponse(welcome=message)
     return coordinator_pb2.ConnectResponse(command=command_to_wire(message))

@@ -10,7 +10,7 @@ from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.infra.telemetry.logs import Logger
 from roost.scheduler.effects import Effect, LivenessEffect, WorkerChangedEffect
-from roost.scheduler.inputs import Forgotten, Reported, ReportTimeoutCheck, SchedulerInput, Stopping, StreamEnded, StreamLost
+from roost.scheduler.inputs import Reported, ReportTimeoutCheck, SchedulerInput, Stopping, StreamLost
 from roost.scheduler_driver.observers import Observer
 from roost.scheduler_driver.shell import DeciderShell
 
@@ -28,18 +28,12 @@ class LogThrottle:
 
     def allows(self, key: str, now: float) -> bool:
         """Return whether to log a message with this key now. After True, the key is suppressed for `every_s` seconds."""
-        self._expire(now)
+        while self._allowed and now - self._allowed[oldest := next(iter(self._allowed))] >= self._every_s:
+            del self._allowed[oldest]
         if key in self._allowed:
             return False
         self._allowed[key] = now
         return True
-
-    def _expire(self, now: float) -> None:
-        while self._allowed:
-            oldest = next(iter(self._allowed))
-            if now - self._allowed[oldest] < self._every_s:
-                return
-            del self._allowed[oldest]
 
     def __len__(self) -> int:
         return len(self._allowed)
@@ -101,18 +95,6 @@ class WorkerEvents:
             self._warn_duplicate_name(rejection)
             raise rejection
         return is_accepted
-
-    def stream_lost(self, worker_id: str, epoch: int, stream: int) -> None:
-        """Notify the scheduler that a worker's stream broke, so that the worker gets no new requests."""
-        self.shell.handle_event(StreamLost(worker_id, epoch, stream))
-
-    def stream_ended(self, worker_id: str, epoch: int, stream: int) -> None:
-        """Notify the scheduler that a worker closed its stream cleanly, and so has left the cluster."""
-        self.shell.handle_event(StreamEnded(worker_id, epoch, stream))
-
-    def worker_removed(self, worker_id: str) -> None:
-        """Make the scheduler forget a worker whose certificate has been revoked, so that it is not reported as dead."""
-        self.shell.handle_event(Forgotten(worker_id))
 
     def _warn_duplicate_name(self, rejection: WorkerSuperseded) -> None:
         """Log a rate-limited warning that 2 running workers have the same name."""

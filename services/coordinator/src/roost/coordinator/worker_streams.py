@@ -7,7 +7,7 @@ from typing import Final
 
 from roost.cluster.errors import RoostError, StaleCoordinator, WorkerSuperseded, WorkerUnreachable
 from roost.scheduler_driver.admin.commands import Action, CommandResult
-from roost.scheduler_driver.admin.streams import CommandIds, WorkerStream, no_term
+from roost.scheduler_driver.admin.streams import WorkerStream, command_ids, no_term
 
 NEW_TERM_WAIT_S: Final = 5.0  # several election rounds
 NEW_TERM_POLL_S: Final = 0.05
@@ -44,7 +44,7 @@ class WorkerStreams:
     ) -> None:
         self._observe_term = observe_term
         self._current: dict[str, WorkerStream] = {}
-        self._ids = CommandIds(command_prefix)
+        self._ids = command_ids(command_prefix)
         self._term = term
         self._opened = 0
 
@@ -58,7 +58,7 @@ class WorkerStreams:
         current = self._current.get(worker_id)
         if current is not None:
             current.end(WorkerSuperseded(worker_id, current.epoch, epoch))
-        stream = self._current[worker_id] = _FencedStream(worker_id, epoch, number, self._ids.next_id, self._term)
+        stream = self._current[worker_id] = _FencedStream(worker_id, epoch, number, self._ids, self._term)
         stream.observe_term = self._observe_term
         return stream
 

@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from roost.cluster.errors import InvalidField
 from roost.gossip.driver import NodeDriver
 from roost.gossip.keys import Keys
-from roost.gossip.protocol.events import Peer
-from roost.gossip.protocol.messages import Status
+from roost.gossip.protocol.messages import MemberEntry, Status
 from roost.gossip.settings import MAX_SEEDS, parse_seeds
 from roost.gossip.wire.record_format import presence_of, sidecar_of
 from roost.infra.codec.addresses import MAX_ADDRESS
@@ -48,17 +47,15 @@ class SidecarAdmin:
         except ValueError as error:
             raise InvalidField("seeds", str(error)) from error
 
-    def members(self) -> list[Peer]:
+    def members(self) -> list[MemberEntry]:
         """Return all known members of the gossip cluster, including this sidecar, sorted by name."""
-        me = self.driver.node.identity
-        status = Status.LEFT if me.is_leaving else Status.ALIVE
-        own = Peer(me.name, me.address, me.epoch, me.incarnation, status)
+        own = self.driver.node.identity.entry()
         return sorted((own, *self.driver.node.peers()), key=lambda peer: peer.name)
 
     def members_to_wire(self, now: float) -> gossip_pb2.GetMembersResponse:
         return gossip_pb2.GetMembersResponse(members=[self._member(peer, now) for peer in self.members()], cluster=self.cluster)
 
-    def _member(self, peer: Peer, now: float) -> gossip_pb2.Member:
+    def _member(self, peer: MemberEntry, now: float) -> gossip_pb2.Member:
         node = self.driver.node
         records = node.keys_of(peer.name)
         _, age_s = node.load_of(peer.name, now) or (None, 0.0)

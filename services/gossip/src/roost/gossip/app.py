@@ -54,7 +54,7 @@ from roost.scheduler.inputs import CatalogueChanged
 from roost.scheduler.plans.registry import parse_plans
 from roost.scheduler_driver.admin.dispatch import CommandDispatcher
 from roost.scheduler_driver.admin.operations import Operations
-from roost.scheduler_driver.admin.streams import CommandIds
+from roost.scheduler_driver.admin.streams import command_ids
 from roost.scheduler_driver.catalogue import SchedulerCatalogue
 from roost.scheduler_driver.console_source import SchedulerConsoleSource
 from roost.scheduler_driver.gateway_hub import GatewayHub
@@ -204,7 +204,7 @@ class _SidecarRuntime:
         self._stop = StopSignal(NAME)
         self._left = asyncio.Event()
         self._publisher = Publisher(driver.publish_keys, core.counters, write=record_to_bytes)
-        ids = CommandIds(f"g{core.node.config.epoch:x}")
+        ids = command_ids(f"g{core.node.config.epoch:x}")
         self._worker = LocalWorker(
             settings.name, core.events, self._publisher, driver.publish_load, dead_after_s=settings.dead_after_s, ids=ids, log=log
         )

@@ -5,6 +5,7 @@ A command takes at most one hop, because `Gossip.CommandWorker` only accepts com
 
 import asyncio
 import contextlib
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -35,7 +36,6 @@ from roost.scheduler_driver.admin.commands import (
     RerouteRequests,
     UnpinModel,
 )
-from roost.scheduler_driver.admin.streams import CommandIds
 from roost.v1 import gossip_pb2, gossip_pb2_grpc
 
 MAX_REMOTE_COMMANDS: Final = 256  # concurrent commands to other sidecars, one connection each: a quarter of the usual file descriptor limit
@@ -64,7 +64,7 @@ class OtherSidecars:
 class SidecarCommandRouter:
     """Sends a command to any worker in the cluster. Must be used from one event loop."""
 
-    def __init__(self, own: LocalWorker, others: OtherSidecars, events: GossipEvents, *, ids: CommandIds) -> None:
+    def __init__(self, own: LocalWorker, others: OtherSidecars, events: GossipEvents, *, ids: Iterator[str]) -> None:
         self._own = own
         self._others = others
         self._events = events
@@ -93,7 +93,7 @@ class SidecarCommandRouter:
         address = self._others.address(worker_id)
         if not address:
             raise WorkerUnreachable(worker_id, "its sidecar has not published a gRPC address, so it cannot receive commands")
-        command = Command(self._ids.next_id(), action)
+        command = Command(next(self._ids), action)
         try:
             async with asyncio.timeout(timeout_s), self._remote_limit:
                 return await self._call_sidecar(address, worker_id, command, timeout_s)

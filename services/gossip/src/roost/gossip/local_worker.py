@@ -4,7 +4,7 @@ Only the most recently opened stream is current. The worker is suspect while it 
 scheduler sees is also gossiped. The worker and the sidecar can restart independently.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from roost.cluster.errors import InvalidField, WorkerSuperseded, WorkerUnreachable
 from roost.cluster.tracking.silence import STALL_S, SUSPECT_AFTER_S
@@ -16,7 +16,7 @@ from roost.gossip.protocol.state.hot_state import Load
 from roost.infra.telemetry.logs import Logger
 from roost.scheduler.inputs import LivenessUpdate, Reported
 from roost.scheduler_driver.admin.commands import Action, CommandResult
-from roost.scheduler_driver.admin.streams import CommandIds, WorkerStream
+from roost.scheduler_driver.admin.streams import WorkerStream
 
 
 class LocalWorker:
@@ -30,7 +30,7 @@ class LocalWorker:
         publish_load: Callable[[Load], None],
         *,
         dead_after_s: float,
-        ids: CommandIds,
+        ids: Iterator[str],
         log: Logger,
     ) -> None:
         self.node_id = node_id
@@ -64,7 +64,7 @@ class LocalWorker:
         """
         if first.node_id != self.node_id:
             raise InvalidField("node_id", f"must be {self.node_id}, the --node-id of this sidecar (got {first.node_id})")
-        stream = WorkerStream(self.node_id, first.epoch, self._opened + 1, self._ids.next_id)
+        stream = WorkerStream(self.node_id, first.epoch, self._opened + 1, self._ids)
         self.report(first, stream)
         self._opened += 1
         if self._stream is not None:

@@ -4,6 +4,7 @@ import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from roost.client.records import stays
@@ -71,9 +72,8 @@ def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent]
     bases = {name: model.base or name for name, model in catalogue.items() if model.group is None}
     sizes = {name: model.size_bytes for name, model in catalogue.items()}
     sizes |= {event.model: event.size_bytes for event in sorted(events, key=lambda each: each.at) if event.event == "loaded"}
-    wanted = sorted(
-        (each for each in requests if each.outcome in REJECTED or (each.outcome in ("ok", "cancelled") and each.worker)), key=_at
-    )
+    replayable = (each for each in requests if each.outcome in REJECTED or (each.outcome in ("ok", "cancelled") and each.worker))
+    wanted = sorted(replayable, key=attrgetter("at"))
     are_external = not any(sizes.get(bases.get(each.model, "")) for each in wanted)
     if are_external:
         sizes = dict.fromkeys(bases.values(), 1)
@@ -131,10 +131,6 @@ def _replay_by_tokens(asks: list[Ask], model: int, requests: Sequence[RecordedRe
         output_tokens = max(1, request.output_tokens if request.worker else usual_output_tokens)
         lone_s = server.lone_s(prompt_tokens, turn.cached_tokens, output_tokens)
         asks[at] = Ask(asks[at].at_s, model, prompt_tokens, output_tokens, lone_s, conversation=turn.conversation)
-
-
-def _at(request: RecordedRequest) -> float:
-    return request.at
 
 
 def _asks(requests: Sequence[RecordedRequest], bases: Mapping[str, str], names: Sequence[str]) -> list[Ask]:

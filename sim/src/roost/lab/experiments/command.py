@@ -30,7 +30,7 @@ from roost.lab.experiments.runners.simulated import parallel_map, simulate_all
 from roost.scheduler.registry import policy_factory
 from roost.sim.load.clients import Delays
 from roost.sim.records import RunRecord
-from roost.sim.traces import UnreadableTrace
+from roost.sim.trace_files.table import UnreadableTrace
 
 SIMULATOR: Final = "the simulator"
 PROCESSES: Final = "real processes on one machine"

@@ -4,13 +4,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from roost.sim.event_queue import EventQueue
-from roost.sim.load.clients import Clients
 from roost.sim.load.distributions import Distribution
 from roost.sim.load.request import SimRequest
-from roost.sim.load.traffic import TrafficSource
+from roost.sim.load.traffic import TrafficParts, TrafficSource
 from roost.sim.prefix_trace import PrefixTrace, Subagents, TracedConversation, TracedRequest
-from roost.sim.request_log import RequestLog
 from roost.sim.seeds import rng_for
 from roost.sim.workload import Ask
 from roost.worker.core.agent_tasks import PLAIN_STEP, TaskStep
@@ -38,23 +35,13 @@ class ReplaySource(TrafficSource):
     each once. Otherwise they repeat, with new block ids in each round. After a failed request, a conversation goes on with the next.
     """
 
-    def __init__(  # noqa: PLR0913
-        self,
-        event_queue: EventQueue,
-        request_log: RequestLog,
-        clients: Clients,
-        entry_count: int,
-        *,
-        trace: PrefixTrace,
-        service: Distribution | None,
-        seed: int,
-    ) -> None:
-        super().__init__(event_queue, request_log, clients, entry_count)
+    def __init__(self, parts: TrafficParts, *, trace: PrefixTrace, service: Distribution | None, seed: int) -> None:
+        super().__init__(parts)
         self._trace = trace
         self._token_bytes = trace.token_bytes
         self._service = service
         self._rng = rng_for(seed, "replay")
-        self._models = _model_numbers(trace.models, request_log.models)
+        self._models = _model_numbers(trace.models, parts.request_log.models)
         self._arrivals = iter([each for each in trace.requests if not trace.is_too_long(each)])
         self._conversations = [each for each in trace.conversations if _sends_a_request(each, trace)]
         self._rng.shuffle(self._conversations)

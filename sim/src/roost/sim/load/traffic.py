@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
+from typing import NamedTuple
 
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.agents import AgentLoop
@@ -17,17 +18,26 @@ from roost.sim.workload import Ask, RequestSampler
 from roost.worker.core.agent_tasks import PLAIN_STEP, TaskStep
 
 
-class TrafficSource:
-    """The base class of the simulator's request generators. `entry_count` is the number of schedulers to spread the clients over."""
+class TrafficParts(NamedTuple):
+    """The parts of a simulation that every request generator uses."""
 
-    def __init__(self, event_queue: EventQueue, request_log: RequestLog, clients: Clients, entry_count: int) -> None:
+    event_queue: EventQueue
+    request_log: RequestLog
+    clients: Clients
+    entry_count: int  # the number of schedulers to spread the clients over
+
+
+class TrafficSource:
+    """The base class of the simulator's request generators."""
+
+    def __init__(self, parts: TrafficParts) -> None:
         self.is_generating = True
         self.last_s = math.inf
         self.task_times: list[float] = []
-        self._event_queue = event_queue
-        self._request_log = request_log
-        self._clients = clients
-        self._entry_count = entry_count
+        self._event_queue = parts.event_queue
+        self._request_log = parts.request_log
+        self._clients = parts.clients
+        self._entry_count = parts.entry_count
         self._remaining = 0
         self._token_bytes = 0.0
 
@@ -66,8 +76,8 @@ class TrafficSource:
 class OpenSource(TrafficSource):
     """An open loop: requests arrive on schedule, whether or not earlier ones have finished."""
 
-    def __init__(self, event_queue: EventQueue, request_log: RequestLog, clients: Clients, entry_count: int, trace: Iterator[Ask]) -> None:
-        super().__init__(event_queue, request_log, clients, entry_count)
+    def __init__(self, parts: TrafficParts, trace: Iterator[Ask]) -> None:
+        super().__init__(parts)
         self._trace = trace
 
     def begin(self, requests: int | None, duration_s: float | None) -> None:
@@ -89,23 +99,13 @@ class OpenSource(TrafficSource):
 class ClosedSource(TrafficSource):
     """A closed loop: each client waits for its response, pauses for a random think time, and sends its next request."""
 
-    def __init__(  # noqa: PLR0913
-        self,
-        event_queue: EventQueue,
-        request_log: RequestLog,
-        clients: Clients,
-        entry_count: int,
-        *,
-        loop: ClosedLoop,
-        sampler: RequestSampler,
-        rng: Random,
-    ) -> None:
-        super().__init__(event_queue, request_log, clients, entry_count)
+    def __init__(self, parts: TrafficParts, *, loop: ClosedLoop, sampler: RequestSampler, rng: Random) -> None:
+        super().__init__(parts)
         self._loop = loop
         self._sampler = sampler
         self._rng = rng
         self._kept_models: dict[int, int] = {}  # by client, for its next request
-        clients.ended = self._think
+        parts.clients.ended = self._think
 
     def begin(self, requests: int | None, duration_s: float | None) -> None:
         super().begin(requests, duration_s)
@@ -136,24 +136,13 @@ class _Agent:
 class AgentSource(TrafficSource):
     """Agents that loop through tasks. Each finishes the task that it has begun. `task_times` has the seconds of every finished one."""
 
-    def __init__(  # noqa: PLR0913
-        self,
-        event_queue: EventQueue,
-        request_log: RequestLog,
-        clients: Clients,
-        entry_count: int,
-        *,
-        loop: AgentLoop,
-        sampler: RequestSampler,
-        models: int,
-        seed: int,
-    ) -> None:
-        super().__init__(event_queue, request_log, clients, entry_count)
+    def __init__(self, parts: TrafficParts, *, loop: AgentLoop, sampler: RequestSampler, models: int, seed: int) -> None:
+        super().__init__(parts)
         self._loop = loop
         self._sampler = sampler
         self._models = models
         self._agents = [_Agent(rng_for(seed, f"agent {number}")) for number in range(loop.agents)]
-        clients.ended = self._go_on
+        parts.clients.ended = self._go_on
 
     def begin(self, requests: int | None, duration_s: float | None) -> None:
         super().begin(requests, duration_s)

@@ -1,7 +1,7 @@
 """How a simulated scheduler learns worker state: from report streams as real workers send them, or from snapshots."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Protocol
 
 from roost.cluster.rng import Rng
@@ -186,7 +186,7 @@ class SnapshotLink:
         arrived = self._arrived
         if arrived:
             until = self._event_queue.now - self._later_s
-            for number in list(self._old(until)):
+            for number in list(takewhile(lambda each: self._arrived[each] <= until, self._arrived)):
                 self._changed[number] = self._workers[number]
         if self._changed:
             workers = list(self._changed.values())
@@ -195,12 +195,6 @@ class SnapshotLink:
                 arrived.pop(worker.number, None)
                 if worker.is_up:
                     self.send_snapshot(worker)
-
-    def _old(self, until: float) -> Iterator[int]:
-        for number, since in self._arrived.items():
-            if since > until:
-                return
-            yield number
 
     def send_snapshot(self, worker: SimWorker, *, has_catalogue: bool = False) -> None:
         outcomes = worker.outcomes

@@ -97,7 +97,7 @@ class SimWorker:
         self.all_wakes = 0  # also counted as loads
         self.busy_s = 0.0  # slot-seconds of work so far
         self.failed_loads = 0  # across restarts
-        self.fails_after_s: FailsAfter = _never_fails
+        self.fails_after_s: FailsAfter = lambda _model, _now: None
         self.ended: Callable[[SimRequest], None] = _no_listener
         self.rejected: Callable[[SimRequest, RoostError], None] = _no_listener
         self.migrated: Callable[[Sequence[SimRequest]], None] = _no_listener
@@ -493,10 +493,6 @@ class SimWorker:
             if spec.name in self._config.pinned:
                 cache.pin(acquired.lease, now)
             cache.release(acquired.lease, now)
-
-
-def _never_fails(_model: str, _now: float) -> None:
-    return None
 
 
 def _no_listener(*_: object) -> None:

@@ -42,7 +42,7 @@ from roost.infra.codec.conversations import read_conversations
 from roost.infra.codec.lengths import bounded_list, check_length
 from roost.infra.codec.memory_pools import footprint_from_wire, footprint_to_wire, pool_to_wire, pools_from_wire
 from roost.infra.codec.storage import rates_from_wire, storage_to_wire, stored_from_wire
-from roost.v1 import messages_pb2, scheduler_pb2
+from roost.v1 import gossip_pb2, messages_pb2, scheduler_pb2
 
 MAX_TIMINGS: Final = 256
 MAX_MISS_TEXT: Final = 200
@@ -290,11 +290,12 @@ def timings_from_wire(wire: messages_pb2.WorkerLoadReport) -> dict[ModelOrReplic
         name = from_wire_name(check_model_name(each.name, "timings.name"))
         if name in timings:
             raise InvalidField("timings", "names a model twice")
-        timings[name] = _timing_from_wire(each)
+        timings[name] = timing_from_wire(each)
     return timings
 
 
-def _timing_from_wire(wire: messages_pb2.ModelTiming) -> ModelTiming:
+def timing_from_wire(wire: messages_pb2.ModelTiming | gossip_pb2.TimingRecord) -> ModelTiming:
+    """Decode a model's measured times, from a report or from a gossip record."""
     return ModelTiming(
         wire.service_time_s,
         wire.load_time_s,

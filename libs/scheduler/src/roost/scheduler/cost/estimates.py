@@ -31,7 +31,7 @@ from roost.scheduler.cost.service_times import ServiceTimes
 from roost.scheduler.cost.workloads import Workloads
 from roost.scheduler.state.candidate import DEPENDS_ON_MODEL, FREE_SLOT, Candidate, Estimate
 from roost.scheduler.state.occupancy import ahead_and_free, ahead_in_turns, count_blocked
-from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
+from roost.scheduler.tuning.values import Tuning
 
 _DISK = StorageTier.DISK  # cached: enum member lookup is slow
 NEVER_MEASURED = ModelTiming()
@@ -71,20 +71,13 @@ class _Load(NamedTuple):
 class WaitEstimator:
     """Estimates how long a request would wait on a worker, from request rates and the service and load times that workers report.
 
-    The callback `has_ready(model)` says whether any worker has the model loaded. If so, other workers can copy its files from there.
+    The callback `ready_on(model)` returns the model's loaded replicas. If there are any, other workers can copy its files from there.
     """
 
-    def __init__(
-        self,
-        view: ClusterView,
-        has_ready: Callable[[str], bool] = lambda _model: False,
-        tuning: Tuning = DEFAULT_TUNING,
-        ready_on: Callable[[str], Mapping[str, Candidate]] = lambda _model: {},
-    ) -> None:
+    def __init__(self, view: ClusterView, ready_on: Callable[[str], Mapping[str, Candidate]], tuning: Tuning) -> None:
         self._ready_on = ready_on
         self._tuning = tuning
         self._view = view
-        self._has_ready = has_ready
         self.demand = Demand(tuning.demand_window_s, tuning=tuning)
         self.services = ServiceTimes(tuning)
         self.workloads = Workloads(tuning, self.runs_locally)
@@ -352,7 +345,7 @@ class WaitEstimator:
         known, state = self._catalogue_entry(candidate, model), candidate.state
         if known is None or not known.download_bytes:
             return tier_on(state, model, known, is_on_peer=False) if model in state.stored or model in state.models else _DISK
-        return tier_on(state, model, known, is_on_peer=self._view.storage.has_files(model) or self._has_ready(model))
+        return tier_on(state, model, known, is_on_peer=self._view.storage.has_files(model) or bool(self._ready_on(model)))
 
     def tier_name(self, candidate: Candidate, model: str) -> str:
         """Return a label (such as "disk") for where the worker would get the model's weights from, for `roost explain`."""

@@ -6,6 +6,7 @@ seen ones, because busy and quiet hours affect all models together.
 
 import math
 from collections.abc import Iterator
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 COLD_START_LOADS: Final = 30.0  # one cold start costs as much as keeping an idle replica for this many load times
@@ -51,14 +52,14 @@ class IdleGaps:
         if gap_s <= SHORTEST_S:
             return
         bin_index = _bin(gap_s)
-        _decay(self._all, GLOBAL_DECAY)
+        self._all[:] = [count * GLOBAL_DECAY for count in self._all]
         self._all[bin_index] += 1.0
         own = self._own.get(model)
         if own is None:
             if len(self._own) >= MAX_TRACKED_MODELS:
                 return
             own = self._own[model] = [0.0] * BINS
-        _decay(own, DECAY)
+        own[:] = [count * DECAY for count in own]
         own[bin_index] += 1.0
         self._counts[model] = self._counts.get(model, 0) + 1
 
@@ -108,17 +109,13 @@ class IdleGaps:
         yield KeepAliveWindow(0.0, until_s)
         if self._counts.get(model, 0) < MIN_GAPS:
             return
-        longer = [0.0]  # cumulative weights, from the last bin to the first
-        for weight in reversed(self._weights(model)):
-            longer.append(longer[-1] + weight)
+        longer = list(accumulate(reversed(self._weights(model)), initial=0.0))  # from the last bin to the first
         best, most = None, 0.0
         for number, from_s in enumerate(_ENDS_S):
             if from_s <= until_s:
                 continue
             still_idle, idle_too_long, gain_s = longer[BINS - 1 - number], longer[BINS - 1 - _bin(from_s + cold_start_s)], 0.0
-            if (
-                still_idle - idle_too_long > MIN_PREWARM_GAIN * still_idle
-            ):  # otherwise too few gaps end soon enough for a prewarm to pay off
+            if still_idle - idle_too_long > MIN_PREWARM_GAIN * still_idle:  # else too few gaps end soon enough for a prewarm to pay off
                 ahead = self.keep_alive(model, from_s, cold_start_s)
                 gain_s = still_idle * ahead.gain_s if is_worth_loading(ahead, cold_start_s) else 0.0
             if gain_s > most:  # start later while the gain keeps growing
@@ -132,12 +129,6 @@ class IdleGaps:
     def _weights(self, model: str) -> list[float]:
         share = PRIOR_GAPS / math.fsum(self._all)
         return [own + share * every for own, every in zip(self._own.get(model, _NO_GAPS), self._all, strict=True)]
-
-
-def _decay(counts: list[float], by: float) -> None:
-    for number, count in enumerate(counts):
-        if count:
-            counts[number] = count * by
 
 
 def _weight_above(weights: list[float], gap_s: float) -> float:

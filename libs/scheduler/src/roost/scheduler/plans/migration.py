@@ -22,7 +22,7 @@ from roost.cluster.decision import Move, PlacementRequest
 from roost.cluster.replica import Replica
 from roost.scheduler.cost.memory import Victim
 from roost.scheduler.plans.plan import Plan, PlanContext
-from roost.scheduler.policies.policy import Choice, Deferral
+from roost.scheduler.policies.choice import Choice, Deferral
 from roost.scheduler.state.candidate import Candidate
 
 RECHECK_S = 0.5  # per model

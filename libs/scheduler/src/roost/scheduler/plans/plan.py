@@ -8,7 +8,7 @@ from roost.cluster.replica import Replica
 from roost.scheduler.cost.costs import CostModel
 from roost.scheduler.cost.eviction import EvictionCosts
 from roost.scheduler.forecast.forecaster import Forecaster
-from roost.scheduler.policies.policy import Choice, Deferral
+from roost.scheduler.policies.choice import Choice, Deferral
 from roost.scheduler.state.fleet import Fleet
 
 

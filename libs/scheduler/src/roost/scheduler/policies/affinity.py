@@ -6,8 +6,9 @@ model that is needed next.
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
+from roost.scheduler.policies.choice import Choice, QueueState
 from roost.scheduler.policies.expected_wait.pending_loads import PendingLoads
-from roost.scheduler.policies.policy import Choice, Policy, QueueState, unpriced_choice
+from roost.scheduler.policies.policy import Policy
 from roost.scheduler.state.candidate import Candidate, load
 from roost.scheduler.state.fleet import Fleet
 from roost.scheduler.state.indexes import IndexByGroup, IndexByModel
@@ -30,7 +31,7 @@ class Affinity(Policy):
         chosen = ready or min(self._pending_loads.workers_for(request), key=load, default=None)
         if chosen is None:
             chosen = pick_min(self._all_workers.for_model(request.model), self._rng, request.excluded)
-        return None if chosen is None else unpriced_choice(chosen)
+        return None if chosen is None else Choice(chosen)
 
     def on_placed(self, request: PlacementRequest, choice: Choice) -> None:
         self._pending_loads.record(choice.candidate, request.model)

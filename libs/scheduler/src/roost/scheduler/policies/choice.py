@@ -75,11 +75,6 @@ class Choice:
     caches: CacheLocations | None = None  # of the prompt on all workers
 
 
-def unpriced_choice(candidate: Candidate) -> Choice:
-    """Return a Choice of this worker with no cost estimate, for policies that compute none."""
-    return Choice(candidate, None, NOTHING_PRICED)
-
-
 @value
 class Deferral:
     """A routing policy's decision to keep a request queued and try again within `retry_in_s` seconds.

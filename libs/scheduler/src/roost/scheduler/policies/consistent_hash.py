@@ -15,7 +15,8 @@ from itertools import chain
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
-from roost.scheduler.policies.policy import Choice, Policy, QueueState, unpriced_choice
+from roost.scheduler.policies.choice import Choice, QueueState
+from roost.scheduler.policies.policy import Policy
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.fleet import Fleet
 from roost.scheduler.state.sorted_list import Ordered, ordered
@@ -51,7 +52,7 @@ class ConsistentHash(Policy):
         for _, node_id in self._walk_ring((ring_position(request.model), "")):
             candidate = self._fleet.get(node_id)
             if candidate is not None and candidate.outstanding < bound and candidate.group in groups and node_id not in request.excluded:
-                return unpriced_choice(candidate)
+                return Choice(candidate)
         raise AssertionError("no worker is below the bound, although the mean is")
 
     def _walk_ring(self, start: tuple[int, str]) -> Iterator[tuple[int, str]]:

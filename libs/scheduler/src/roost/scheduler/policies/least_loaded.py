@@ -5,7 +5,8 @@ This spreads requests evenly over slots. With more models than one worker holds,
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
-from roost.scheduler.policies.policy import Choice, Policy, QueueState, unpriced_choice
+from roost.scheduler.policies.choice import Choice, QueueState
+from roost.scheduler.policies.policy import Policy
 from roost.scheduler.state.candidate import load
 from roost.scheduler.state.fleet import Fleet
 from roost.scheduler.state.indexes import IndexByGroup
@@ -22,4 +23,4 @@ class LeastLoaded(Policy):
 
     def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         chosen = pick_min(self._all_workers.for_model(request.model), self._rng, request.excluded)
-        return None if chosen is None else unpriced_choice(chosen)
+        return None if chosen is None else Choice(chosen)

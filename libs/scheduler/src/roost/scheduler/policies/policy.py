@@ -3,10 +3,8 @@
 from typing import ClassVar, Protocol
 
 from roost.cluster.decision import PlacementRequest
-from roost.scheduler.policies.choice import Choice, Deferral, QueueState, unpriced_choice
+from roost.scheduler.policies.choice import Choice, Deferral, QueueState
 from roost.scheduler.state.candidate import Candidate
-
-__all__ = ["Choice", "Deferral", "Policy", "QueueState", "unpriced_choice"]
 
 
 class Policy(Protocol):

@@ -6,7 +6,8 @@ ln n requests above the mean. Like least-loaded, it ignores loaded models, so it
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
-from roost.scheduler.policies.policy import Choice, Policy, QueueState, unpriced_choice
+from roost.scheduler.policies.choice import Choice, QueueState
+from roost.scheduler.policies.policy import Policy
 from roost.scheduler.state.candidate import load
 from roost.scheduler.state.fleet import Fleet
 from roost.scheduler.state.indexes import draw
@@ -25,4 +26,4 @@ class PowerOfTwo(Policy):
 
     def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         drawn = draw(self._fleet, request, self._rng, self._choices)
-        return unpriced_choice(min(drawn, key=load)) if drawn else None  # a tie goes to the first drawn, which is random
+        return Choice(min(drawn, key=load)) if drawn else None  # a tie goes to the first drawn, which is random

@@ -9,7 +9,8 @@ from itertools import chain
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
-from roost.scheduler.policies.policy import Choice, Policy, QueueState, unpriced_choice
+from roost.scheduler.policies.choice import Choice, QueueState
+from roost.scheduler.policies.policy import Policy
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.fleet import Fleet
 from roost.scheduler.state.sorted_list import Ordered, ordered
@@ -38,7 +39,7 @@ class RoundRobin(Policy):
         for name in self._after(last):
             candidate = self._fleet.get(name)
             if candidate is not None and candidate.group in groups and name not in request.excluded:
-                return unpriced_choice(candidate)
+                return Choice(candidate)
         return None
 
     def on_placed(self, request: PlacementRequest, choice: Choice) -> None:  # noqa: ARG002

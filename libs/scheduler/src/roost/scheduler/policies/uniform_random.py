@@ -7,7 +7,8 @@ model.
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
-from roost.scheduler.policies.policy import Choice, Policy, QueueState, unpriced_choice
+from roost.scheduler.policies.choice import Choice, QueueState
+from roost.scheduler.policies.policy import Policy
 from roost.scheduler.state.fleet import Fleet
 from roost.scheduler.state.indexes import draw
 
@@ -22,4 +23,4 @@ class UniformRandom(Policy):
 
     def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         drawn = draw(self._fleet, request, self._rng, 1)
-        return unpriced_choice(drawn[0]) if drawn else None
+        return Choice(drawn[0]) if drawn else None

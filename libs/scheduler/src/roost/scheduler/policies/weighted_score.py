@@ -9,7 +9,8 @@ unloaded model makes every idle worker load it.
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.rng import Rng
-from roost.scheduler.policies.policy import Choice, Policy, QueueState, unpriced_choice
+from roost.scheduler.policies.choice import Choice, QueueState
+from roost.scheduler.policies.policy import Policy
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.fleet import Fleet
 from roost.scheduler.state.indexes import IndexByGroup, IndexByModel
@@ -45,4 +46,4 @@ class WeightedScore(Policy):
             best = pick_min((holders,), self._rng, request.excluded) if request.excluded else holders.pick_min(self._rng)
             if best is None or _with_model(best) >= 0:  # otherwise no worker without the model can win
                 best = pick_min([holders, *self._all_workers.for_model(request.model)], self._rng, request.excluded)
-        return None if best is None else unpriced_choice(best)
+        return None if best is None else Choice(best)

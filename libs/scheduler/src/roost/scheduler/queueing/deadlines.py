@@ -52,9 +52,8 @@ def check_queue_wait(
         return
     runs_s = [min(service_s, SLOW_TOKEN_S * each.max_tokens or service_s) for each in islice(newest_first, SAMPLED_REQUESTS)]
     run_s = sum(runs_s) / len(runs_s)
-    slots, work_s = 0, ahead * run_s
-    for holder in holders.values():
-        slots += holder.slots_for(model)
+    slots = sum(holder.slots_for(model) for holder in holders.values())
+    work_s = ahead * run_s
     if request.tenant is None and not request.priority:  # otherwise the request may pass other models' queues
         work_s += _competing_work_s(model, work_s + run_s, fleet, estimates)
     if work_s <= slots * deadline_s:

@@ -17,7 +17,7 @@ from roost.cluster.errors import ModelNotOffered, NoCapacity, NoWorkers, RoostEr
 from roost.cluster.names import PRIORITIES
 from roost.scheduler.cost.turns import TURN_RULE
 from roost.scheduler.placer import Placer
-from roost.scheduler.policies.policy import Deferral, QueueState
+from roost.scheduler.policies.choice import Deferral, QueueState
 from roost.scheduler.queueing.deadlines import check_queue_wait
 from roost.scheduler.queueing.fairness import Shares
 from roost.scheduler.queueing.model_queue import ModelQueue, ModelQueueSnapshot, Ticket
@@ -224,10 +224,8 @@ class Dispatcher:
         queue = self._queues.get((ticket.request.model, ticket.request.excluded))
         return math.inf if queue is None else max(ticket.since, queue.stuck_since)
 
-    def __contains__(self, ticket: object) -> bool:
+    def __contains__(self, ticket: Ticket) -> bool:
         """Return whether the request with this handle is still queued."""
-        if not isinstance(ticket, Ticket):
-            return False
         queue = self._queues.get((ticket.request.model, ticket.request.excluded))
         return queue is not None and ticket in queue.tickets
 
@@ -444,6 +442,3 @@ class Dispatcher:
             and self._shares.would_exceed_share(tenant, load_s, since=now - active_s)
             and self._placer.rules.apply("tenant-replicas")
         )
-
-    def __repr__(self) -> str:
-        return f"<Dispatcher {self.count}/{self._capacity} waiting for {len(self._queues)} models>"

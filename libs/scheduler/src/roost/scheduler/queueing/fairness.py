@@ -170,8 +170,7 @@ class Shares:
         That means having used more time, relative to its weight, than another active tenant. Tenants last served before the time `since`
         are ignored.
         """
-        account = self._accounts.get(tenant.name)
-        usage_s = max(self._virtual_time_s, 0.0 if account is None else account.usage_s) + seconds / tenant.weight
+        usage_s = self._usage_s(tenant.name) + seconds / tenant.weight
         return any(each.usage_s < usage_s and each.served_at >= since for name, each in self._accounts.items() if name != tenant.name)
 
     def snapshot(self) -> SharesSnapshot:

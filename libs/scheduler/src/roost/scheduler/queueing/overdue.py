@@ -12,7 +12,7 @@ from roost.cluster.worker_state import ModelStatus
 from roost.scheduler.effects import RerouteEffect
 from roost.scheduler.placer import Placer
 from roost.scheduler.plans.plan import PlannedLoad
-from roost.scheduler.policies.policy import Choice
+from roost.scheduler.policies.choice import Choice
 from roost.scheduler.queueing.rerouting import free_sibling_slots
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.failures import exclude_skipped

@@ -19,7 +19,7 @@ from roost.cluster.replica import Replica
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.scheduler.effects import RerouteEffect
 from roost.scheduler.placer import Placer
-from roost.scheduler.policies.policy import Choice
+from roost.scheduler.policies.choice import Choice
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.failures import exclude_skipped
 from roost.scheduler.state.fleet import Fleet

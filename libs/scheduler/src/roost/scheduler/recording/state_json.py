@@ -169,6 +169,10 @@ def _optional_status_columns(status: ModelStatus) -> list[Json]:
         (status.is_lone, status.overdue_s),
         (status.eviction_rank,),
     ]
+    return _without_trailing_defaults(groups)
+
+
+def _without_trailing_defaults(groups: list[tuple[Json, ...]]) -> list[Json]:
     while groups and not any(groups[-1]):
         groups.pop()
     return [column for group in groups for column in group]
@@ -350,20 +354,16 @@ def _timings(rows: Json) -> Mapping[ModelOrReplica, ModelTiming]:
 
 def _timing_to_json(timing: ModelTiming) -> tuple[Json, ...]:
     """Encode one model's measured load and request times as a JSON array, dropping trailing zeros but keeping at least 2 columns."""
-    measured = (timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples)
-    kv_cache = (timing.kv_token_bytes, timing.keeps_kv_in_ram, timing.checkpoint_tokens)
-    if timing.speeds is not None or timing.typical is not None or timing.is_load_doubtful:
-        work = (timing.speeds and tuple(timing.speeds), timing.typical and tuple(timing.typical), timing.is_load_doubtful)
-        return (*measured, timing.wake_time_s, timing.unload_time_s, *kv_cache, *work)
-    if timing.checkpoint_tokens:
-        return (*measured, timing.wake_time_s, timing.unload_time_s, *kv_cache)
-    if timing.keeps_kv_in_ram:
-        return (*measured, timing.wake_time_s, timing.unload_time_s, timing.kv_token_bytes, True)
-    if timing.kv_token_bytes:
-        return (*measured, timing.wake_time_s, timing.unload_time_s, timing.kv_token_bytes)
-    if timing.wake_time_s or timing.unload_time_s:
-        return (*measured, timing.wake_time_s, timing.unload_time_s)
-    return measured if timing.service_samples else measured[: 3 if timing.prompt_token_s else 2]
+    groups: list[tuple[Json, ...]] = [
+        (timing.prompt_token_s,),
+        (timing.service_samples,),
+        (timing.wake_time_s, timing.unload_time_s),
+        (timing.kv_token_bytes,),
+        (timing.keeps_kv_in_ram,),
+        (timing.checkpoint_tokens,),
+        (timing.speeds and tuple(timing.speeds), timing.typical and tuple(timing.typical), timing.is_load_doubtful),
+    ]
+    return (timing.service_time_s, timing.load_time_s, *_without_trailing_defaults(groups))
 
 
 def _is_same[K, V](one: Mapping[K, V], other: Mapping[K, V]) -> bool:

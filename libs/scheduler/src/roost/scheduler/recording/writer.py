@@ -180,18 +180,15 @@ def _answer(answer: events.Answer) -> Json:
             "address": answer.worker_address,
             "age_s": answer.view_age_s,
         }
-        if answer.waited_for_load:
-            fields["waited_for_load"] = True
-        if answer.moves:
-            fields["moves"] = [(move.model, move.requests, move.to) for move in answer.moves]
-        if answer.spare_copies:
-            fields["spare_copies"] = replicas_to_wire(answer.spare_copies)
-        if answer.cache_peer:
-            fields["cache_peer"] = answer.cache_peer
-        if answer.replica:
-            fields["replica"] = answer.replica
-        if answer.short_context_tokens:
-            fields["short_context_tokens"] = answer.short_context_tokens
+        optional: Fields = {
+            "waited_for_load": answer.waited_for_load,
+            "moves": [(move.model, move.requests, move.to) for move in answer.moves],
+            "spare_copies": replicas_to_wire(answer.spare_copies),
+            "cache_peer": answer.cache_peer,
+            "replica": answer.replica,
+            "short_context_tokens": answer.short_context_tokens,
+        }
+        fields |= {name: given for name, given in optional.items() if given}
         if answer.model:
             fields["model"], fields["has_fallback"] = answer.model, answer.has_fallback
         return fields

@@ -404,9 +404,6 @@ class Candidate:
     def cache_max_indexed_key(self, seconds: float) -> None:
         self.max_indexed_key = seconds
 
-    def __repr__(self) -> str:
-        return f"<Candidate {self.state!r} reserved={self.reserved.count}>"
-
 
 def load(candidate: Candidate) -> float:
     """Return how busy the worker is: its queued, running and just-assigned requests per slot. GPU utilization breaks ties."""

@@ -55,7 +55,14 @@ class FleetListener(Protocol):
 class Fleet:
     """The workers that can take new requests, indexed by name, by the models that they have loaded and by those that they can load."""
 
-    def __init__(self, view: ClusterView, reservations: Reservations, tuning: Tuning, rules: RuleSwitches) -> None:
+    def __init__(
+        self,
+        view: ClusterView,
+        reservations: Reservations,
+        tuning: Tuning,
+        rules: RuleSwitches,
+        is_in_backoff: Callable[[Replica, Candidate], bool],
+    ) -> None:
         self.tuning = tuning
         self.rules = rules
         self._view = view
@@ -74,7 +81,7 @@ class Fleet:
         self._ready_on: dict[str, dict[str, Candidate]] = {}
         self._loading_on: dict[str, dict[str, Candidate]] = {}
         self._listeners: list[FleetListener] = []
-        self.is_in_backoff: Callable[[Replica, Candidate], bool] = _never  # whether a worker's failures under this name keep it unused
+        self.is_in_backoff = is_in_backoff  # whether a worker's failures under this name keep it unused
         self.contexts = Contexts(self.groups_for)
 
     # --- queries ---
@@ -148,8 +155,7 @@ class Fleet:
         return self._with_open_groups(named, model) if self._open_groups else named
 
     def _with_open_groups(self, named: list[Group], model: str) -> Sequence[Group]:
-        known = self._view.model(model)
-        size_bytes = 0 if known is None else known.size_bytes
+        size_bytes = self._size_of(model)
         return named + [group for group in self._open_groups if fits(size_bytes, group.max_model_bytes) and group not in named]
 
     def ready_on(self, model: str) -> Mapping[str, Candidate]:
@@ -461,9 +467,6 @@ class Fleet:
         if group.is_open:
             self._open_groups.remove(group)
 
-    def __repr__(self) -> str:
-        return f"<Fleet {len(self._candidates)} candidates in {len(self._groups)} groups, {len(self._draining)} draining>"
-
 
 def _has_same_models(candidate: Candidate, state: WorkerState, delta: ReportDelta) -> bool:
     """Return whether a worker's loaded and loading models are unchanged in its new report.
@@ -479,10 +482,6 @@ def _has_same_models(candidate: Candidate, state: WorkerState, delta: ReportDelt
         elif name not in (ready if status.phase is _READY else loading):
             return False
     return True
-
-
-def _never(_replica: Replica, _worker: Candidate) -> bool:
-    return False
 
 
 def _lacking_gpu(candidate: Candidate) -> tuple[str, ...]:

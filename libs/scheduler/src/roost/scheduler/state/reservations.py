@@ -283,10 +283,6 @@ class Reservations:
     def __len__(self) -> int:
         return len(self._open)
 
-    def __repr__(self) -> str:
-        workers = sum(totals.count > 0 for totals in self._totals.values())
-        return f"<Reservations {len(self)} open on {workers} workers, bound {self._bound_s:g} s>"
-
 
 def _load_reservation_id(node_id: str, replica: Replica) -> str:
     """Build the id under which a worker's memory is reserved for a load. It cannot collide with the ids used for requests."""

@@ -34,10 +34,9 @@ class StateTracker:
         self._tuning = tuning
         self.rules = RuleSwitches(tuning.disabled_rules)
         self.reservations = Reservations(bound_s=bound_s)
-        self.fleet = Fleet(view, self.reservations, tuning, self.rules)
-        self.estimates = WaitEstimator(view, self.fleet.has_ready, tuning, self.fleet.ready_on)
         self.failures = FailureTracker()
-        self.fleet.is_in_backoff = self.failures.is_in_backoff
+        self.fleet = Fleet(view, self.reservations, tuning, self.rules, self.failures.is_in_backoff)
+        self.estimates = WaitEstimator(view, self.fleet.ready_on, tuning)
 
     def entry_changed(self, before: WorkerEntry | None, after: WorkerEntry | None, delta: ReportDelta | None) -> None:
         """Update the scheduler's state after a worker's entry in the `ClusterView` changed. `after` is None if it was removed."""
@@ -97,9 +96,8 @@ class StateTracker:
         entries: Mapping[str, WorkerEntry] = self._view.entries
         self.reservations = Reservations(bound_s=self._bound_s)
         self.reservations.restore(reservations)
-        self.fleet = Fleet(self._view, self.reservations, self._tuning, self.rules)
-        self.fleet.is_in_backoff = self.failures.is_in_backoff
-        self.estimates = WaitEstimator(self._view, self.fleet.has_ready, self._tuning, self.fleet.ready_on)
+        self.fleet = Fleet(self._view, self.reservations, self._tuning, self.rules, self.failures.is_in_backoff)
+        self.estimates = WaitEstimator(self._view, self.fleet.ready_on, self._tuning)
         for entry in entries.values():
             self.estimates.learn(None, entry)
         self.estimates.restore(learned)

@@ -36,7 +36,7 @@ class CommandDispatcher:
             self._pending.add(key)
             self._queue.put_nowait(effect)
         self._log_method(effect)(
-            f"{_event_prefix(effect)}_wanted",
+            f"{_EVENT_PREFIXES[type(effect)]}_wanted",
             worker_id=effect.node_id,
             **log_fields(as_replica(effect.model)),
             is_sent=is_sent,
@@ -57,7 +57,7 @@ class CommandDispatcher:
                 self._log_rejection(effect, result.message, is_expected=result.reason == NoCapacity.reason and _may_lose_race(effect))
             else:
                 self._log_method(effect)(
-                    f"{_event_prefix(effect)}_ended",
+                    f"{_EVENT_PREFIXES[type(effect)]}_ended",
                     worker_id=effect.node_id,
                     **log_fields(as_replica(model)),
                     elapsed_s=round(result.elapsed_s, 3),
@@ -73,7 +73,7 @@ class CommandDispatcher:
 
     def _log_rejection(self, effect: CommandEffect, why: str, *, is_expected: bool = False) -> None:
         log_method = self._log.info if is_expected else self._log.warning
-        log_method(f"{_event_prefix(effect)}_refused", worker_id=effect.node_id, **log_fields(as_replica(effect.model)), why=why)
+        log_method(f"{_EVENT_PREFIXES[type(effect)]}_refused", worker_id=effect.node_id, **log_fields(as_replica(effect.model)), why=why)
 
 
 def _action(effect: CommandEffect) -> Action:
@@ -91,7 +91,3 @@ def _action(effect: CommandEffect) -> Action:
 def _may_lose_race(effect: CommandEffect) -> bool:
     """Return whether the command is a model load that may fail harmlessly, because another scheduler takes the free memory first."""
     return isinstance(effect, LoadEffect) and effect.victims.evicts_no_other
-
-
-def _event_prefix(effect: CommandEffect) -> str:
-    return _EVENT_PREFIXES[type(effect)]

@@ -5,7 +5,8 @@ command that its sender abandons is cancelled at the worker.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import count
 from typing import Final
 
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError, WorkerUnreachable
@@ -21,16 +22,9 @@ FIRST_REPORT_S: Final = 10.0  # a worker sends its first report as soon as it co
 WorkerMessage = WorkerState | CommandResult
 
 
-class CommandIds:
-    """Generates ids for commands to workers. They are unique across restarts if `prefix` differs for each run of the process."""
-
-    def __init__(self, prefix: str) -> None:
-        self._prefix = prefix
-        self._issued = 0
-
-    def next_id(self) -> str:
-        self._issued += 1
-        return f"{self._prefix}-{self._issued}"
+def command_ids(prefix: str) -> Iterator[str]:
+    """Generate ids for commands to workers. They are unique across restarts if `prefix` differs for each run of the process."""
+    return (f"{prefix}-{number}" for number in count(1))
 
 
 def no_term() -> int:
@@ -45,11 +39,11 @@ class WorkerStream:
     the object in an event loop.
     """
 
-    def __init__(self, worker_id: str, epoch: int, number: int, next_id: Callable[[], str], term: Callable[[], int] = no_term) -> None:
+    def __init__(self, worker_id: str, epoch: int, number: int, ids: Iterator[str], term: Callable[[], int] = no_term) -> None:
         self.worker_id = worker_id
         self.epoch = epoch
         self.number = number
-        self._next_id = next_id
+        self._ids = ids
         self._term = term
         self._outbox: asyncio.Queue[Command] = asyncio.Queue(maxsize=2 * MAX_COMMANDS)  # half is reserved for cancellations
         self._pending: dict[str, asyncio.Future[CommandResult]] = {}
@@ -78,7 +72,7 @@ class WorkerStream:
             raise WorkerUnreachable(self.worker_id, "its stream has ended")
         if len(self._pending) >= MAX_COMMANDS or self._outbox.qsize() >= MAX_COMMANDS:
             raise NoCapacity(f"{self.worker_id} has {MAX_COMMANDS} commands pending", 1.0)
-        command = Command(self._next_id(), action, self._term())
+        command = Command(next(self._ids), action, self._term())
         future: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
         self._pending[command.command_id] = future
         self._outbox.put_nowait(command)
@@ -97,7 +91,7 @@ class WorkerStream:
 
     def _cancel(self, command: Command) -> None:
         if not self._ended.done() and not self._outbox.full():
-            cancel = Command(self._next_id(), Cancel(command.command_id), command.term)
+            cancel = Command(next(self._ids), Cancel(command.command_id), command.term)
             self._unawaited.add(cancel.command_id)
             self._outbox.put_nowait(cancel)
 

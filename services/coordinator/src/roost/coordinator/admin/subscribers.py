@@ -93,8 +93,7 @@ class Subscribers:
             for each in entries:
                 encoded.entries.add(**attributes(each, "kind", "name", "settings_json", "details_json", "revision"))
             self._parts[role] = _Part(entries, self._serial, encoded)
-        for subscriber in self._all.values():
-            subscriber.has_news.set()
+        self.resume()
 
     def recall(self, last_seen: Mapping[str, tuple[int, float]]) -> None:
         """List the gateways of earlier leaders as disconnected, given each one's revision and the Unix time at which it was seen."""

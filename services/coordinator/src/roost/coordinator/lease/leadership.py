@@ -21,17 +21,12 @@ class Leadership:
         self._until = math.inf if is_alone else -math.inf
         self._term = 0
         self._leader = ""
-        self._highest_term = 0
-
-    @property
-    def highest_term(self) -> int:
-        """The highest leadership term seen so far. A new term must exceed it, even if etcd or the Kubernetes Lease has lost its data."""
-        return self._highest_term
+        self.highest_term = 0  # seen so far; a new term must exceed it, even if etcd or the Kubernetes Lease has lost its data
 
     def observe(self, term: int) -> None:
         """Remember an election term that another coordinator has used, so that a new term can exceed it. The current term is unchanged."""
         if term <= MAX_TERM:
-            self._highest_term = max(self._highest_term, term)
+            self.highest_term = max(self.highest_term, term)
 
     @property
     def is_leading(self) -> bool:

@@ -29,7 +29,7 @@ from roost.cluster.worker_state import (
     ModelTiming,
     WorkerState,
 )
-from roost.gossip.core.work_changes import has_work_changed, have_speeds_changed, published_work
+from roost.gossip.core.work_changes import differs, has_work_changed, have_speeds_changed, published_work
 from roost.gossip.protocol.state.hot_state import Load
 from roost.scheduler.state.failures import strikes
 
@@ -230,9 +230,9 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
     if before is after or before == after:
         return False
     if isinstance(before, ModelStatus) and isinstance(after, ModelStatus):
-        if _has_doubled_or_halved(before.background, after.background) or _have_tasks_changed(before.tasks, after.tasks):
+        if differs(before.background, after.background, BACKGROUND_STEP) or _have_tasks_changed(before.tasks, after.tasks):
             return True
-        if _has_doubled_or_halved(before.overdue_s, after.overdue_s):
+        if differs(before.overdue_s, after.overdue_s, BACKGROUND_STEP):
             return True
         unmoved = replace(
             before,
@@ -246,20 +246,20 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
         return unmoved != after or has_work_changed(before.work, after.work)
     if isinstance(before, ModelTiming) and isinstance(after, ModelTiming):
         return (
-            _has_moved(before.service_time_s, after.service_time_s)
-            or _has_moved(before.load_time_s, after.load_time_s)
-            or _has_moved(before.prompt_token_s, after.prompt_token_s)
-            or _has_moved(before.wake_time_s, after.wake_time_s)
-            or _has_moved(before.unload_time_s, after.unload_time_s)
-            or _has_moved(before.kv_token_bytes, after.kv_token_bytes)
-            or _has_moved(before.checkpoint_tokens, after.checkpoint_tokens)
+            differs(before.service_time_s, after.service_time_s, TIMING_STEP)
+            or differs(before.load_time_s, after.load_time_s, TIMING_STEP)
+            or differs(before.prompt_token_s, after.prompt_token_s, TIMING_STEP)
+            or differs(before.wake_time_s, after.wake_time_s, TIMING_STEP)
+            or differs(before.unload_time_s, after.unload_time_s, TIMING_STEP)
+            or differs(before.kv_token_bytes, after.kv_token_bytes, TIMING_STEP)
+            or differs(before.checkpoint_tokens, after.checkpoint_tokens, TIMING_STEP)
             or before.keeps_kv_in_ram != after.keeps_kv_in_ram
             or before.is_load_doubtful != after.is_load_doubtful
             or before.service_samples < after.service_samples >= ENOUGH_SAMPLES
             or have_speeds_changed(before, after)
         )
     if isinstance(before, DemandRecord) and isinstance(after, DemandRecord):
-        return not before.rate_per_s / DEMAND_STEP <= after.rate_per_s <= before.rate_per_s * DEMAND_STEP
+        return differs(before.rate_per_s, after.rate_per_s, DEMAND_STEP)
     if isinstance(before, ModelFailure) and isinstance(after, ModelFailure):
         return strikes(before) != strikes(after)
     if isinstance(before, StoredModel) and isinstance(after, StoredModel) and before.tier is after.tier is StorageTier.FETCHING:
@@ -272,15 +272,11 @@ def _have_tasks_changed(before: AgentTasks | None, after: AgentTasks | None) -> 
         return before is not after
     return (
         before.priority != after.priority
-        or _has_doubled_or_halved(before.announced, after.announced)
-        or _has_doubled_or_halved(before.inferred, after.inferred)
-        or _has_doubled_or_halved(1.0 - before.return_share, 1.0 - after.return_share)
-        or _has_moved(before.reload_s + before.prefill_s, after.reload_s + after.prefill_s)
+        or differs(before.announced, after.announced, BACKGROUND_STEP)
+        or differs(before.inferred, after.inferred, BACKGROUND_STEP)
+        or differs(1.0 - before.return_share, 1.0 - after.return_share, BACKGROUND_STEP)
+        or differs(before.reload_s + before.prefill_s, after.reload_s + after.prefill_s, TIMING_STEP)
     )
-
-
-def _has_doubled_or_halved(before: float, after: float) -> bool:
-    return not before / BACKGROUND_STEP <= after <= before * BACKGROUND_STEP
 
 
 def _has_progressed(before: StoredModel, after: StoredModel) -> bool:
@@ -290,11 +286,7 @@ def _has_progressed(before: StoredModel, after: StoredModel) -> bool:
     gossiped each time the number of downloaded bytes doubles.
     """
     step_bytes = PROGRESS_STEP * after.size_bytes or before.done_bytes
-    return abs(after.done_bytes - before.done_bytes) >= step_bytes or _has_moved(before.size_bytes, after.size_bytes)
-
-
-def _has_moved(before: float, after: float) -> bool:
-    return not before / TIMING_STEP <= after <= before * TIMING_STEP
+    return abs(after.done_bytes - before.done_bytes) >= step_bytes or differs(before.size_bytes, after.size_bytes, TIMING_STEP)
 
 
 def demand_records(rates: Mapping[str, float]) -> dict[str, Record]:

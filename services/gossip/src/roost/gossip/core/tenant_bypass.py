@@ -41,11 +41,9 @@ class TenantBypass:
             self._tenants[request.request_id] = name
             if len(self._tenants) > MAX_REMEMBERED:
                 self._tenants.popitem(last=False)
+        self._has_tenants |= request.tenant is not None or bool(caller_tenant)
         if request.tenant is not None:
-            self._has_tenants = True
             request = replace(request, tenant=None, requested_priority=0)
-        elif caller_tenant:
-            self._has_tenants = True
         if self._has_tenants and request.may_queue and not request.is_background and self._meets_backlog(request):
             return replace(request, may_queue=False)
         return request

@@ -32,20 +32,20 @@ def has_work_changed(published: ModelWork | None, work: ModelWork | None) -> boo
     """Return whether other sidecars should learn of a model's new work."""
     before = published or NO_WORK
     after = work or NO_WORK
-    if _differs(before.prefill_s, after.prefill_s, PREFILL_STEP) or _differs(before.cache_tokens, after.cache_tokens, CONVERSATION_STEP):
+    if differs(before.prefill_s, after.prefill_s, PREFILL_STEP) or differs(before.cache_tokens, after.cache_tokens, CONVERSATION_STEP):
         return True
     has_new_share = abs(before.parallel_share - after.parallel_share) >= PARALLEL_STEP
-    if has_new_share or _differs(before.confirmed_wait_s, after.confirmed_wait_s, PREFILL_STEP):
+    if has_new_share or differs(before.confirmed_wait_s, after.confirmed_wait_s, PREFILL_STEP):
         return True
     if not (before.conversation_tokens or after.conversation_tokens):  # short requests, which the load record counts
         return False
     if not (before.conversation_tokens and after.conversation_tokens):
         return True
     has_new_count = abs(after.conversations - before.conversations) >= MIN_CONVERSATION_CHANGE
-    if has_new_count and _differs(before.conversations, after.conversations, CONVERSATION_STEP):
+    if has_new_count and differs(before.conversations, after.conversations, CONVERSATION_STEP):
         return True
     step = CONVERSATION_STEP if has_new_count else 2 * CONVERSATION_STEP - 1
-    return _differs(before.conversation_tokens, after.conversation_tokens, step)
+    return differs(before.conversation_tokens, after.conversation_tokens, step)
 
 
 def have_speeds_changed(published: ModelTiming, timing: ModelTiming) -> bool:
@@ -56,15 +56,16 @@ def have_speeds_changed(published: ModelTiming, timing: ModelTiming) -> bool:
     typical = timing.typical or _NO_REQUESTS
     tokens = typical.prompt_tokens
     return (
-        _differs(before.prefill_s(0, tokens), after.prefill_s(0, tokens), SPEED_STEP)
-        or _differs(before.decode_s(1, tokens), after.decode_s(1, tokens), SPEED_STEP)
-        or _differs(was_typical.requests, typical.requests, 2.0)
-        or _differs(was_typical.prompt_tokens, tokens, TYPICAL_STEP)
-        or _differs(was_typical.answer_tokens, typical.answer_tokens, TYPICAL_STEP)
-        or _differs(was_typical.token_bytes, typical.token_bytes, SPEED_STEP)
-        or _differs(1.0 + was_typical.return_share, 1.0 + typical.return_share, SPEED_STEP)
+        differs(before.prefill_s(0, tokens), after.prefill_s(0, tokens), SPEED_STEP)
+        or differs(before.decode_s(1, tokens), after.decode_s(1, tokens), SPEED_STEP)
+        or differs(was_typical.requests, typical.requests, 2.0)
+        or differs(was_typical.prompt_tokens, tokens, TYPICAL_STEP)
+        or differs(was_typical.answer_tokens, typical.answer_tokens, TYPICAL_STEP)
+        or differs(was_typical.token_bytes, typical.token_bytes, SPEED_STEP)
+        or differs(1.0 + was_typical.return_share, 1.0 + typical.return_share, SPEED_STEP)
     )
 
 
-def _differs(before: float, after: float, step: float) -> bool:
+def differs(before: float, after: float, step: float) -> bool:
+    """Return whether a value has grown or shrunk by more than the factor `step`."""
     return not before / step <= after <= before * step

@@ -5,18 +5,7 @@ from dataclasses import dataclass
 
 from roost.cluster.values import value
 from roost.gossip.protocol.config import Address
-from roost.gossip.protocol.messages import Status
-
-
-@value
-class Peer:
-    """An immutable snapshot of one member of the gossip cluster."""
-
-    name: str
-    address: Address
-    epoch: int
-    incarnation: int
-    status: Status
+from roost.gossip.protocol.messages import MemberEntry
 
 
 class MemberTransition(enum.Enum):
@@ -35,7 +24,7 @@ class MemberChanged:
     """Another member's status changed (alive, suspect, dead, left), or the member restarted."""
 
     transition: MemberTransition
-    member: Peer
+    member: MemberEntry
 
 
 @dataclass(frozen=True, slots=True)

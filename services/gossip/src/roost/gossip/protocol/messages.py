@@ -188,7 +188,7 @@ class StreamAck:
 
 @dataclass(frozen=True, slots=True)
 class MemberEntry:
-    """What a gossip node knows about one cluster member, as sent in a full state sync."""
+    """What a gossip node knows about one cluster member, as sent in a full state sync and given in events."""
 
     name: str
     address: Address

@@ -11,7 +11,7 @@ from roost.cluster.rng import Rng
 from roost.gossip.protocol.config import Address, Config
 from roost.gossip.protocol.context import Identity, NodeContext, Outbox
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.events import Datagram, EpochRaised, Event, Peer, StreamRequest
+from roost.gossip.protocol.events import Datagram, EpochRaised, Event, StreamRequest
 from roost.gossip.protocol.membership.members import Members
 from roost.gossip.protocol.membership.probing import PROBE
 from roost.gossip.protocol.membership.rumours import Rumours
@@ -27,6 +27,7 @@ from roost.gossip.protocol.messages import (
     HotRecords,
     IndirectPing,
     Left,
+    MemberEntry,
     Nack,
     Packet,
     Ping,
@@ -214,7 +215,7 @@ class Node[D]:
 
     # --- queries ---
 
-    def peers(self) -> tuple[Peer, ...]:
+    def peers(self) -> tuple[MemberEntry, ...]:
         """Return all other known members, including those that are dead or have left."""
         return tuple(member.peer() for member in self.members)
 

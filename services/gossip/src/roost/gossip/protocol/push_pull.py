@@ -180,8 +180,7 @@ class PushPulls:
         return False
 
     def _member_entries(self) -> tuple[MemberEntry, ...]:
-        entries = (MemberEntry(m.name, m.address, m.epoch, m.incarnation, m.status) for m in self._members)
-        return (self._me.entry(), *entries)
+        return (self._me.entry(), *(member.peer() for member in self._members))
 
     def _tombstone_entry(self, entries: Sequence[MemberEntry], sender: str) -> tuple[MemberEntry, ...]:
         """Build the entry that tells a removed member, `sender`, that it is considered gone, so that it can refute that and rejoin."""

@@ -24,11 +24,8 @@ class ByteReader:
         return self._end - self._at
 
     def take(self, size: int) -> bytes:
-        start, end = self._at, self._at + size
-        if end > self._end:
-            raise Rejected("malformed")
-        self._at = end
-        return self._bytes[start:end]
+        start = self._advance(size)
+        return self._bytes[start : start + size]
 
     def within(self, size: int) -> ByteReader:
         start = self._advance(size)

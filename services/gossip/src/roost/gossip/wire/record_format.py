@@ -47,10 +47,9 @@ from roost.infra.codec.workers import (
     counters_from_wire,
     counters_to_wire,
     model_from_wire,
-    speeds_from_wire,
     speeds_to_wire,
     tasks_to_wire,
-    typical_from_wire,
+    timing_from_wire,
     typical_to_wire,
     work_to_wire,
 )
@@ -196,21 +195,7 @@ def _rates(data: bytes, _name: str) -> FetchRates:
 
 
 def _timing(data: bytes, _name: str) -> ModelTiming:
-    timing = gossip_pb2.TimingRecord.FromString(data)
-    return ModelTiming(
-        timing.service_time_s,
-        timing.load_time_s,
-        timing.prompt_token_s,
-        timing.service_samples,
-        timing.wake_time_s,
-        timing.unload_time_s,
-        timing.kv_token_bytes,
-        timing.keeps_kv_in_ram,
-        timing.checkpoint_tokens,
-        speeds_from_wire(timing.speeds) if timing.HasField("speeds") else None,
-        typical_from_wire(timing.typical) if timing.HasField("typical") else None,
-        timing.load_doubtful,
-    )
+    return timing_from_wire(gossip_pb2.TimingRecord.FromString(data))
 
 
 def _demand(data: bytes, _name: str) -> DemandRecord:

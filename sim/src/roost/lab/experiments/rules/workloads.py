@@ -11,7 +11,8 @@ from roost.lab.experiments.rules.keep_alive import ModelArrivals
 from roost.lab.experiments.rules.replicas import SlotSpan
 from roost.sim.load.distributions import zipf
 from roost.sim.seeds import rng_for
-from roost.sim.traces import TraceRow, models_of, read_trace
+from roost.sim.trace_files.formats import TraceRow
+from roost.sim.traces import models_of, read_trace
 from roost.worker.core.published_speeds import DEFAULT_PROFILE, TIMES_BY_PROFILE
 
 MODELS: Final = 27  # as in the Chatbot Arena trace

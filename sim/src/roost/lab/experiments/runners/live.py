@@ -5,8 +5,6 @@ Clients are coroutines in this process. In gossip mode, requests rotate over the
 
 import asyncio
 import itertools
-import random
-import socket
 import tempfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
@@ -15,6 +13,7 @@ from pathlib import Path
 from statistics import median
 
 from roost.cli.local.cluster import start, state_or_none, wait_registered
+from roost.cli.local.gateway_ports import free_ports
 from roost.cli.local.process_specs import ClusterOptions, Mode, ProcessSpec, cluster_processes
 from roost.cli.local.processes import Child, Processes, local_processes
 from roost.cluster.errors import NoCapacity, RoostError
@@ -68,23 +67,6 @@ def catalogue_file(setup: Setup, folder: Path) -> Path:
     return path
 
 
-def free_base(count: int) -> int:
-    """Return a free port that is followed by `count` more free ports."""
-    for base in range(21_000 + random.randrange(5_000), 31_000, count + 1):  # noqa: S311 - spreads runs over ports
-        if all(_is_free(port) for port in range(base, base + count + 1)):
-            return base
-    raise CannotRun(f"no {count} consecutive ports are free on {HOST}")
-
-
-def _is_free(port: int) -> bool:
-    with socket.socket() as probe:
-        try:
-            probe.bind((HOST, port))
-        except OSError:
-            return False
-    return True
-
-
 class Cluster:
     """The processes of a live run, with methods to kill and restart them."""
 
@@ -114,7 +96,7 @@ async def cluster(spec: RunSpec, folder: Path) -> AsyncIterator[Cluster]:
     if spec.plane not in (CENTRAL, GOSSIP):
         raise CannotRun(f"only {CENTRAL} and {GOSSIP} can be started as processes (got {spec.plane})")
     setup = spec.setup
-    base = free_base(3 * setup.workers + 4)
+    base = free_ports(3 * setup.workers + 5)
     options = ClusterOptions(
         workers=setup.workers,
         host=HOST,

@@ -32,7 +32,7 @@ from roost.scheduler.plans.plan import Plan, PlanContext, PlannedLoad
 from roost.scheduler.plans.replication.model_balance import ModelBalance
 from roost.scheduler.plans.replication.queueing_delay import QueueingDelay, QueueingDelays
 from roost.scheduler.plans.replication.work_balance import WorkBalance
-from roost.scheduler.policies.policy import Choice, Deferral
+from roost.scheduler.policies.choice import Choice, Deferral
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.reservations import LOAD_COMMAND_TIMEOUT_S
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.decision import PlacementRequest
 from roost.scheduler.plans.plan import PlanContext
-from roost.scheduler.policies.policy import Choice, Deferral
+from roost.scheduler.policies.choice import Choice, Deferral
 
 
 @dataclass(slots=True)

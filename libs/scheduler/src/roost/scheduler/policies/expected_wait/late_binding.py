@@ -10,7 +10,7 @@ from roost.cluster.decision import Cost, PlacementRequest
 from roost.cluster.worker_state import ModelStatus
 from roost.scheduler.cost.costs import CostModel
 from roost.scheduler.cost.turns import TURN_RULE
-from roost.scheduler.policies.policy import Deferral, QueueState
+from roost.scheduler.policies.choice import Deferral, QueueState
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.fleet import Fleet
 from roost.scheduler.state.occupancy import ahead_and_free, ahead_in_turns, are_slots_plentiful

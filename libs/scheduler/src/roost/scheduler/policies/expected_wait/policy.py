@@ -16,13 +16,13 @@ from roost.cluster.decision import CachedPrompt, Cost, PlacementRequest
 from roost.cluster.rng import Rng
 from roost.scheduler.cost.caches import CacheLocations
 from roost.scheduler.cost.costs import CostModel
-from roost.scheduler.policies.choice import Best, Considered
+from roost.scheduler.policies.choice import Best, Choice, Considered, Deferral, QueueState
 from roost.scheduler.policies.expected_wait.conversations import Conversations
 from roost.scheduler.policies.expected_wait.late_binding import LateBinding
 from roost.scheduler.policies.expected_wait.load_placement import LoadPlacement
 from roost.scheduler.policies.expected_wait.pending_loads import PendingLoads
 from roost.scheduler.policies.expected_wait.replicas import ReadyReplicas, replicas_by_wait
-from roost.scheduler.policies.policy import Choice, Deferral, Policy, QueueState
+from roost.scheduler.policies.policy import Policy
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.fleet import Fleet
 

@@ -14,8 +14,7 @@ from dataclasses import dataclass
 
 from roost.cluster.rng import Rng
 from roost.gossip.protocol.config import Address, Bounds
-from roost.gossip.protocol.events import Peer
-from roost.gossip.protocol.messages import Alive, Dead, Left, Status, StatusUpdate, Suspect
+from roost.gossip.protocol.messages import Alive, Dead, Left, MemberEntry, Status, StatusUpdate, Suspect
 from roost.gossip.protocol.rng import sample
 
 Precedence = tuple[int, bool, int, int]
@@ -104,8 +103,8 @@ class Member:
     def is_gone(self) -> bool:
         return self.status in _GONE
 
-    def peer(self) -> Peer:
-        return Peer(self.name, self.address, self.epoch, self.incarnation, self.status)
+    def peer(self) -> MemberEntry:
+        return MemberEntry(self.name, self.address, self.epoch, self.incarnation, self.status)
 
 
 class Members:

@@ -48,9 +48,6 @@ class Rumours:
 
     def _remove(self, key: Key) -> None:
         del self._by_send_count[self._send_counts.pop(key)][key]
-        self._forget(key)
-
-    def _forget(self, key: Key) -> None:
         updates = self._updates_of[key[0]]
         del updates[key]
         if not updates:
@@ -77,11 +74,10 @@ class Rumours:
 
     def _count_send(self, sends: int, update: StatusUpdate, size: int, limit: int) -> None:
         key = _key(update)
-        del self._by_send_count[sends][key]
         if sends + 1 >= limit:
-            del self._send_counts[key]
-            self._forget(key)
+            self._remove(key)
             return
+        del self._by_send_count[sends][key]
         if sends + 1 == len(self._by_send_count):
             self._by_send_count.append({})
         self._by_send_count[sends + 1][key] = (update, size)

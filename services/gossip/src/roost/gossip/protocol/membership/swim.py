@@ -26,14 +26,7 @@ RESEED: TimerKey = ("reseed", 0)
 
 _PRUNE_INTERVAL_S = 1.0
 _MAX_HEALTHY_SCORE = 1  # the health score after one failed probe without helpers; above it, this node's own probes are unreliable
-_TRANSITION_OF = {
-    UpdateResult.JOINED: MemberTransition.JOINED,
-    UpdateResult.RESTARTED: MemberTransition.RESTARTED,
-    UpdateResult.RECOVERED: MemberTransition.RECOVERED,
-    UpdateResult.SUSPECTED: MemberTransition.SUSPECTED,
-    UpdateResult.DIED: MemberTransition.DIED,
-    UpdateResult.LEFT: MemberTransition.LEFT,
-}
+_TRANSITION_OF = {UpdateResult[each.name]: each for each in MemberTransition}
 
 
 class Swim:
