@@ -20,7 +20,7 @@ from roost.cli.output.screens import PlainScreen
 from roost.cli.output.tables import console_for, models_table, size_text, workers_table
 from roost.cli.runner import run
 from roost.cli.subcommands.explain import describe_decision, explained_json
-from roost.cli.traffic.generator import ModelMix, TrafficCounts, models_that_fit, next_arrival_s
+from roost.cli.traffic.generator import TrafficCounts, models_that_fit, zipf_weights
 from roost.client.errors import ClusterUnreachable, Failure
 from roost.client.explain import ExplainedDecision
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
@@ -88,13 +88,8 @@ def test_every_error_has_its_exit_code(error: RoostError, code: ExitCode) -> Non
 
 def test_popular_models_are_chosen_more_often() -> None:
     rng = random.Random(5)
-    counts = Counter(ModelMix(["a", "b", "c"], 1.0).choose(rng) for _ in range(6000))
+    counts = Counter(rng.choices("abc", zipf_weights(3, 1.0), k=6000))
     assert counts["a"] > 1.7 * counts["b"] > 2.2 * counts["c"] > 0
-
-
-def test_arrivals_follow_the_requested_rate() -> None:
-    rng = random.Random(5)
-    assert sum(next_arrival_s(20.0, rng) for _ in range(10_000)) == pytest.approx(500, rel=0.05)
 
 
 def test_counts_without_requests_are_zeros() -> None:

@@ -13,7 +13,7 @@ import roost.cli
 from roost.cli.output import one_machine, tables
 from roost.cli.output.table import TextTable
 from roost.cli.subcommands import gossip
-from roost.cli.top.drawing import render_page, render_screen
+from roost.cli.top.drawing import TopScreen, render_page
 from roost.cli.top.rows import gpu_rows, model_rows, worker_rows
 from roost.cli.top.view_state import ViewState
 from roost.client.gossip import Membership, MemberSnapshot, MemberStatus, WorkerPresence
@@ -113,7 +113,7 @@ def test_the_tables_of_top_are_whole():
 def test_top_fits_the_screen_and_shows_all_of_the_selected_row(width):
     state = long_state(40)
     rows = worker_rows(state, {})
-    text = rendered(render_screen(state, rows, ViewState(selected=rows[20].name), 12.5, 24), width)
+    text = rendered(TopScreen(state, rows, ViewState(selected=rows[20].name), 12.5, 24), width)
     assert len(text.splitlines()) <= 24
     assert all(word in text.replace("\n", "") for word in (rows[20].name, "123456", *NAMES))
 

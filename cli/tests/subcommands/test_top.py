@@ -17,7 +17,7 @@ import pytest
 from client_peers import Roost, StandInCluster
 from rich.console import Console
 
-from roost.cli.top.drawing import render_page, render_screen
+from roost.cli.top.drawing import TopScreen, render_page
 from roost.cli.top.rows import WORKER_COLUMNS, Activity, activity_between, model_rows, worker_rows
 from roost.cli.top.view_state import DOWN, ENTER, ESCAPE, HELP, UP, ViewState, split_keys
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
@@ -102,9 +102,7 @@ def test_arrows_are_one_key_each() -> None:
 def test_a_screen_is_no_wider_and_no_higher_than_the_terminal() -> None:
     state = cluster_of(*(worker(number) for number in range(1, 101)))
     console = Console(width=80, height=24, record=True, file=io.StringIO())
-    console.print(
-        render_screen(state, worker_rows(state, {}), ViewState(selected="worker-57", is_expanded=True, shows_help=True), 12.5, 24)
-    )
+    console.print(TopScreen(state, worker_rows(state, {}), ViewState(selected="worker-57", is_expanded=True, shows_help=True), 12.5, 24))
     lines = console.export_text().splitlines()
     assert len(lines) <= 24
     assert max(map(len, lines)) <= 80

@@ -8,7 +8,6 @@ import json
 import math
 import os
 import tempfile
-import threading
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
@@ -91,7 +90,7 @@ async def run_trial(models: Path | None, model: str, report: ReportProgress) -> 
                 except GpuMiscomputes as error:
                     trial.findings.append(broken(str(error), "update the driver, or try another build with `roost install-gpu --build`"))
                 except (RoostError, CannotStart) as error:
-                    trial.findings.append(_failure(error))
+                    trial.findings.append(broken(str(error), "fix the reported error, or try another model with --models and --model"))
             return trial
 
 
@@ -133,10 +132,6 @@ def _preflight_findings(spec: ModelSpec, found: FoundGpus, warnings: Sequence[Fi
     return [broken("no GPU was found on this machine", fix)]
 
 
-def _failure(error: Exception) -> Finding:
-    return broken(str(error), "fix the reported error, or try another model with --models and --model")
-
-
 async def _download(settings: WorkerSettings, spec: ModelSpec, report: ReportProgress) -> Path | None:
     """Fetch a built-in engine's model ahead of its load, so that the worker can estimate its memory. Return its file."""
     if not spec.has_file:
@@ -144,11 +139,7 @@ async def _download(settings: WorkerSettings, spec: ModelSpec, report: ReportPro
     report(f"preparing {spec.name}")
     catalogue = read_catalogue(settings.models, "--models")
     store = ModelStore(catalogue, settings.models_dir.expanduser(), packages=settings.allowed_packages)
-    cancelled = threading.Event()
-    try:
-        return await asyncio.to_thread(store.prepare, spec, lambda line: report(f"  {line}"), cancelled)
-    finally:
-        cancelled.set()
+    return await store.file_of(spec, lambda line: report(f"  {line}"))
 
 
 async def _compare(trial: GpuTrial, spec: ModelSpec, path: Path, report: ReportProgress) -> None:

@@ -97,23 +97,11 @@ class EnrolmentServer:
             message = f"the body exceeds {MAX_BODY_BYTES} bytes"
             return HTTPStatus.CONTENT_TOO_LARGE, RejectionResponse(reason=EnrolmentRejected.reason, message=message)
         try:
-            return HTTPStatus.OK, await asyncio.to_thread(self._decide, path, body, source)
+            return HTTPStatus.OK, await asyncio.to_thread(self._issuer.respond, path, body, source)
         except EnrolmentRejected as rejection:
             await asyncio.sleep(self._limits.rejection_delay_s)
             status = HTTPStatus.BAD_REQUEST if type(rejection) is EnrolmentRejected else HTTPStatus.FORBIDDEN
             return status, RejectionResponse(reason=rejection.reason, message=str(rejection))
-        except _IssuerFailed as failure:
-            print_stderr(f"roost: a request from {source} to join or renew failed: {failure.__cause__!r}")
+        except Exception as error:  # noqa: BLE001 - no request may stop `roost init`, and with it the coordinator and the gateway
+            print_stderr(f"roost: a request from {source} to join or renew failed: {error!r}")
             return HTTPStatus.INTERNAL_SERVER_ERROR, RejectionResponse(reason="INTERNAL", message="see the output of `roost init`")
-
-    def _decide(self, path: str, body: bytes, source: str) -> JsonRecord:
-        try:
-            return self._issuer.respond(path, body, source)
-        except EnrolmentRejected:
-            raise
-        except Exception as error:  # no request may stop `roost init`, which would stop the coordinator and the gateway too
-            raise _IssuerFailed from error
-
-
-class _IssuerFailed(Exception):
-    """An internal error, such as a full disk, occurred while handling a certificate request. `__cause__` has the details."""

@@ -333,10 +333,8 @@ class ClusterLifecycle:
 
 def relative_to_cwd(program: str) -> str:
     """Return `program` relative to the working directory if it is inside it, otherwise unchanged."""
-    called = Path(program)
-    with suppress(OSError):
-        here = Path.cwd()
-        return str(called.relative_to(here)) if called.is_relative_to(here) else program
+    with suppress(OSError, ValueError):
+        return str(Path(program).relative_to(Path.cwd()))
     return program
 
 

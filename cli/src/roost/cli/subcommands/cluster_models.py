@@ -44,12 +44,10 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of a model or gr
 async def add_to_cluster(connection: Connection, kind: str, name: str, settings: dict[str, Any], *, as_json: bool) -> None:
     """Add a model or group for all workers, after uploading its file if that is on this machine."""
     async with connection.client() as client:
-        try:
+        with suppress(UnknownEntry):
             existing = await client.admin.get(kind, name)  # before a long upload
             if existing.origin == API and not existing.details.get("overrides"):
                 raise EditConflict(f"the {kind} {name!r} exists already; change it with `roost models set`", existing.revision)
-        except UnknownEntry:
-            pass
         await _upload_source(client.admin, settings)
         result = await client.admin.put(kind, name, settings)
         fits = await client.admin.fits(name) if kind == MODEL and result.entry.workers and not result.entry.details else ()

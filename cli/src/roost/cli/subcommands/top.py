@@ -18,7 +18,7 @@ from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import Timeout, examples
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.runner import run
-from roost.cli.top.drawing import columns_of, render_page, render_screen
+from roost.cli.top.drawing import TopScreen, columns_of, render_page
 from roost.cli.top.rows import Activity, TopRow, activity_between, gpu_rows, model_rows, worker_rows
 from roost.cli.top.view_state import ViewState, split_keys
 from roost.client.client import RoostClient
@@ -100,7 +100,7 @@ class TopSnapshot:
         rows = self.rows(view)
         if height is None:
             return render_page(self._state, rows, view, self._rate_per_s)
-        return render_screen(self._state, rows, view, self._rate_per_s, height)
+        return TopScreen(self._state, rows, view, self._rate_per_s, height)
 
 
 class TopSession:

@@ -30,14 +30,9 @@ def render_page(state: ClusterState, rows: Sequence[TopRow], view: ViewState, ra
     return Group(_totals(state, rate_per_s, view), _table(state, view.visible_rows(rows), view))
 
 
-def render_screen(state: ClusterState, rows: Sequence[TopRow], view: ViewState, rate_per_s: float, height: int) -> RenderableType:
-    """Render at most `height` lines, scrolled to keep the selected row visible."""
-    return _Screen(state, rows, view, rate_per_s, height)
-
-
 @dataclass(frozen=True, slots=True)
-class _Screen:
-    """Shows as many rows as fit, since a row may wrap over several lines."""
+class TopScreen:
+    """At most `height` lines, scrolled to keep the selected row visible. A row may wrap over several lines."""
 
     state: ClusterState
     rows: Sequence[TopRow]

@@ -1,5 +1,6 @@
 """View settings of `roost top`, and the key bindings that change them. No IO."""
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -79,10 +80,5 @@ _KEYS: Mapping[str, Callable[[ViewState, int, Sequence[str]], ViewState]] = {
 
 
 def split_keys(typed: str) -> list[str]:
-    """Split a chunk of terminal input into keys."""
-    keys: list[str] = []
-    while typed:
-        length = 3 if typed[:2] in {"\x1b[", "\x1bO"} and len(typed) > 2 else 1  # arrow keys are 3-character sequences
-        keys.append(typed[:length])
-        typed = typed[length:]
-    return keys
+    """Split a chunk of terminal input into keys. Arrow keys are sequences of 3 characters."""
+    return re.findall(r"\x1b[\[O].|.", typed, re.DOTALL)

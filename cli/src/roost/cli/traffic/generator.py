@@ -1,18 +1,16 @@
 """Open-loop load generator with a concurrency limit."""
 
 import asyncio
-import bisect
-import itertools
 import math
+import random
 from collections import Counter
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from roost.client.results import ClusterState
 from roost.cluster.errors import InvalidField, RoostError
-from roost.cluster.rng import Rng
 from roost.cluster.tracking.worker_entry import fits, unpinned_memory
 from roost.cluster.worker_state import CacheResult, Liveness
 from roost.flow.stream_events import Completed
@@ -101,32 +99,20 @@ class TrafficCounts:
         return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else 0.0
 
 
-class ModelMix:
-    """Pick models at random with Zipf-distributed popularity."""
-
-    def __init__(self, models: Sequence[str], exponent: float) -> None:
-        self._models = tuple(models)
-        self._cumulative = list(itertools.accumulate(1.0 / rank**exponent for rank in range(1, len(self._models) + 1)))
-
-    def choose(self, rng: Rng) -> str:
-        at = bisect.bisect_right(self._cumulative, rng.random() * self._cumulative[-1])
-        return self._models[min(at, len(self._models) - 1)]
-
-
-def next_arrival_s(rate: float, rng: Rng) -> float:
-    """Draw the seconds until the next Poisson arrival."""
-    return -math.log(1.0 - rng.random()) / rate
+def zipf_weights(count: int, exponent: float) -> list[float]:
+    """Return how popular each of `count` models is, the most popular first."""
+    return [1.0 / rank**exponent for rank in range(1, count + 1)]
 
 
 class Traffic:
     """One load-generation run. Outcomes accumulate in `counts`."""
 
-    def __init__(self, client: TrafficTarget, options: TrafficOptions, rng: Rng) -> None:
+    def __init__(self, client: TrafficTarget, options: TrafficOptions, rng: random.Random) -> None:
         self.counts = TrafficCounts()
         self._client = client
         self._options = options
         self._rng = rng
-        self._popularity = ModelMix(options.models, options.zipf)
+        self._weights = zipf_weights(len(options.models), options.zipf)
         self._in_flight = 0
 
     async def run(self) -> None:
@@ -135,14 +121,15 @@ class Traffic:
         due = clock()
         ends_at = due + (self._options.duration_s or math.inf)
         async with asyncio.TaskGroup() as requests:
-            while (due := due + next_arrival_s(self._options.rate, self._rng)) < ends_at:
+            while (due := due + self._rng.expovariate(self._options.rate)) < ends_at:
                 await asyncio.sleep(max(0.0, due - clock()))
                 if self._in_flight >= self._options.concurrency:
                     self.counts.skipped += 1
                     continue
                 self._in_flight += 1
                 self.counts.sent += 1
-                requests.create_task(self._request(self._popularity.choose(self._rng), self.counts.sent))
+                [model] = self._rng.choices(self._options.models, self._weights)
+                requests.create_task(self._request(model, self.counts.sent))
 
     async def _request(self, model: str, number: int) -> None:
         started = asyncio.get_running_loop().time()

@@ -7,7 +7,7 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from roost.cli.traffic.generator import ModelMix, next_arrival_s
+from roost.cli.traffic.generator import zipf_weights
 from roost.cluster.worker_state import CatalogueModel
 from roost.sim.records import RunRecord
 from roost.sim.summary import Summary, hit_rate, summarize
@@ -113,12 +113,12 @@ class RunSpec:
         """Generate the run's requests in arrival order. They depend only on the seed and the setup, not on the scheduling mode."""
         setup = self.setup
         rng = random.Random(f"asks {self.seed}")  # noqa: S311 - seeded on purpose
-        popularity = ModelMix(setup.model_names, setup.zipf)
+        names, weights = setup.model_names, zipf_weights(len(setup.model_names), setup.zipf)
         requests: list[TimedRequest] = []
-        at_s = next_arrival_s(setup.rate, rng)
+        at_s = rng.expovariate(setup.rate)
         while at_s < setup.duration_s:
-            requests.append(TimedRequest(at_s, popularity.choose(rng), setup.prompt_tokens, setup.output_tokens))
-            at_s += next_arrival_s(setup.rate, rng)
+            requests.append(TimedRequest(at_s, rng.choices(names, weights)[0], setup.prompt_tokens, setup.output_tokens))
+            at_s += rng.expovariate(setup.rate)
         return tuple(requests)
 
 
