@@ -115,7 +115,7 @@ def test_an_unload_loses_the_conversations_unless_they_stay_in_ram(has_lmcache, 
     worker = Worker()
     worker.core.times.record_kv_in_ram("m", is_kept=has_lmcache)
     worker.serve(text(1, 5000))
-    worker.core.lifecycle.closed(worker.core.commands.unload("m", 2.0), 2.0)
+    worker.core.lifecycle.closed(worker.core.commands.unload("m", 2.0)[0], 2.0)
     assert [held.is_saved for held in worker.report().conversations.values()] == places
 
 

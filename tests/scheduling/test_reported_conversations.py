@@ -323,7 +323,7 @@ def test_a_retry_copies_its_attempt_once_that_is_reported_as_saved():
     cluster = saving_cluster()
     home = cluster.send(text(1, 9000))
     core = cluster.workers[home].core
-    core.lifecycle.closed(core.commands.unload("m", cluster.now), cluster.now)
+    core.lifecycle.closed(core.commands.unload("m", cluster.now)[0], cluster.now)
     cluster.report(home)
     assert cluster.route(text(1, 9000), excluded=frozenset({home})).cache_peer == home
 

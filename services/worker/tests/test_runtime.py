@@ -170,7 +170,7 @@ async def test_models_take_turns_in_memory_and_it_is_never_exceeded() -> None:
         for each in generations:
             await each.completed()
         assert here.engine.peak_mb <= 100
-        assert here.runtime.core.evictions == sum(here.engine.loads.values()) - 1
+        assert here.runtime.core.lifecycle.evictions == sum(here.engine.loads.values()) - 1
 
 
 async def test_an_abandoned_load_is_stopped_when_its_memory_is_needed() -> None:

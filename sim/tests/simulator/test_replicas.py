@@ -46,13 +46,13 @@ def test_a_model_on_two_gpus_gets_the_other_two():
 
 def test_one_caller_keeps_to_one_gpu():
     core, _ = play([model("a", 60)], [Ask(0.0, 0, 1000, 50), *steady(0, 4.0, 200, from_s=10.0)], 4)
-    assert core.loads == 1
+    assert core.lifecycle.loads == 1
 
 
 def test_quiet_models_leave_whole_gpus_to_a_large_one():
     small = [model(f"s{number}", 22) for number in range(6)]
     core, _ = play([*small, model("large", 300, gpus=4)], [Ask(20.0 * number, number, 10, 5) for number in range(7)], 6)
-    assert (core.loads, core.evictions) == (7, 0)
+    assert (core.lifecycle.loads, core.lifecycle.evictions) == (7, 0)
 
 
 def test_a_busy_model_gets_the_gpu_of_a_quiet_one_that_can_move():

@@ -92,7 +92,7 @@ async def test_20_adapters_each_give_their_own_text_and_the_base_never_gives_an_
         assert await asyncio.gather(*(complete(running, name) for name in mixed)) == [own[name][0] for name in mixed]
         await asyncio.gather(complete(running, "a0"), complete(running, "a1"))
         assert (await post(running, "base", "/v1/embeddings", input=PROMPT))["data"][0]["embedding"] == pytest.approx(embedding, abs=1e-4)
-        assert (running.runtime.core.loads, ready(running), loaded_adapters(running)) == (1, {"base"}, set(names))
+        assert (running.runtime.core.lifecycle.loads, ready(running), loaded_adapters(running)) == (1, {"base"}, set(names))
         assert running.reporter.state().memory_used_bytes == plain_bytes + 20 * (tmp_path / "a0.gguf").stat().st_size
         await running.runtime.unload("base")
         assert not loaded_adapters(running)
@@ -135,7 +135,7 @@ async def test_an_adapter_added_by_a_reload_restarts_a_pinned_base_and_loses_no_
         texts = await others
         assert texts == [texts[0], plain] * 3
         assert texts[0] != plain
-        assert (running.runtime.core.loads, running.reporter.state().models["base"].is_pinned) == (2, True)
+        assert (running.runtime.core.lifecycle.loads, running.reporter.state().models["base"].is_pinned) == (2, True)
 
 
 async def test_a_reload_picks_up_new_weights_in_the_same_file(tmp_path):
@@ -232,4 +232,4 @@ async def test_a_reload_that_removes_an_adapter_leaves_the_base_running(tmp_path
         await reload(running, tmp_path, text.partition("[models.b]")[0])
         with pytest.raises(UnknownModel):
             await complete(running, "b")
-        assert (await complete(running, "a"), running.runtime.core.loads, loaded_adapters(running)) == (before, 1, {"a"})
+        assert (await complete(running, "a"), running.runtime.core.lifecycle.loads, loaded_adapters(running)) == (before, 1, {"a"})

@@ -62,7 +62,7 @@ async def test_adapters_load_on_demand_and_the_least_recently_used_is_unloaded(t
         assert (response["model"], json.loads(response["choices"][0]["text"])["adapter"]) == ("b", "b")
         with pytest.raises(InvalidField):
             await forward(running, "base", lora_path="b")
-        assert running.runtime.core.loads == 1
+        assert running.runtime.core.lifecycle.loads == 1
 
 
 async def test_an_adapter_in_use_is_not_unloaded_for_another(tmp_path, preset):
@@ -81,7 +81,7 @@ async def test_the_first_adapter_of_a_running_server_restarts_it_with_lora_enabl
         await served(running, "base")
         (tmp_path / "models.toml").write_text(base(tmp_path, preset) + adapter(tmp_path, "a"))
         await running.reload()
-        assert (await served(running, "a"), running.runtime.core.loads) == (("a", ["a"]), 2)
+        assert (await served(running, "a"), running.runtime.core.lifecycle.loads) == (("a", ["a"]), 2)
 
 
 async def test_a_rejected_or_incomplete_adapter_fails_alone(tmp_path, preset):

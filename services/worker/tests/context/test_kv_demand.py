@@ -63,7 +63,7 @@ async def test_a_model_has_4_slots_from_its_first_load_and_callers_cause_no_rest
         assert running.reporter.state().models["m"].max_parallel == 4
         running.runtime.core.times.set_load_s("m", 1e-9)
         assert await asyncio.gather(*(generate(running, "m") for _ in range(9))) == [alone] * 9
-        assert running.runtime.core.loads == 1
+        assert running.runtime.core.lifecycle.loads == 1
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ async def test_a_high_limit_costs_no_memory_up_front(file, tmp_path):
     async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 0)) as running:
         for model in "ab":
             await generate(running, model, max_tokens=32_000, stop=tuple("aeiou"))
-        assert (ready(running), running.runtime.core.loads) == ({"a", "b"}, 2)
+        assert (ready(running), running.runtime.core.lifecycle.loads) == ({"a", "b"}, 2)
 
 
 @pytest.mark.parametrize("keys", ["", "exact = true"])
@@ -116,7 +116,7 @@ async def test_an_answer_ends_at_the_context_if_a_pinned_model_has_the_memory(fi
     async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 0)) as running:
         await running.runtime.load("b", is_pinned=True)
         assert len(await generate(running, "a", 1000, 3000)) == 2048 - 1001
-        assert (ready(running), running.runtime.core.loads) == ({"a", "b"}, 2)
+        assert (ready(running), running.runtime.core.lifecycle.loads) == ({"a", "b"}, 2)
 
 
 @pytest.mark.parametrize(("prompt_tokens", "kept"), [(5, {"a", "b", "c"}), (5000, {"b", "c"})])
@@ -129,7 +129,7 @@ async def test_spare_memory_is_given_back_before_a_model_is_evicted_but_not_what
         with capture_logs() as logs:
             await generate(running, "c")
             await eventually(lambda: ready(running) == kept)
-        assert running.runtime.core.evictions == 3 - len(kept)
+        assert running.runtime.core.lifecycle.evictions == 3 - len(kept)
         if "a" in kept:
             assert "a" in [line["model"] for line in logs if line["event"] == "spare_memory_returned"]
         assert running.runtime.core.cache.used_bytes <= running.runtime.core.cache.budget_bytes
@@ -145,7 +145,7 @@ async def test_a_load_uses_the_memory_that_its_eviction_frees(file, tmp_path):
         for model in "ab":
             await generate(running, model)
             assert (cache(running, model), ready(running)) == ((5120, 4), {model})
-        assert running.runtime.core.loads == 2
+        assert running.runtime.core.lifecycle.loads == 2
 
 
 async def test_a_model_whose_file_has_gone_restarts_neither_to_grow_nor_to_give_back_memory(file, tmp_path):
@@ -209,7 +209,7 @@ async def test_a_removed_model_does_not_restart_to_give_back_memory(file, tmp_pa
         await eventually(lambda: running.runtime.core.cache.has_waiting)
         await token_indexes(events)
         await waiting
-        assert running.runtime.core.evictions == 1
+        assert running.runtime.core.lifecycle.evictions == 1
 
 
 async def test_background_work_waits_rather_than_restart_a_model_that_was_used_lately(file, tmp_path):
@@ -219,8 +219,8 @@ async def test_background_work_waits_rather_than_restart_a_model_that_was_used_l
         sweep = asyncio.create_task(generate(running, "a", 5000, is_background=True))
         await eventually(lambda: running.runtime.core.slots.waits.parked)
         await generate(running, "b")
-        assert (running.runtime.core.loads, sweep.done()) == (2, False)
+        assert (running.runtime.core.lifecycle.loads, sweep.done()) == (2, False)
         for residency in running.runtime.core.cache.resident:
             residency.recent_until = 0.0
         assert len(await sweep) == 3
-        assert running.runtime.core.loads == 3
+        assert running.runtime.core.lifecycle.loads == 3

@@ -466,7 +466,7 @@ async def test_a_request_gets_the_cache_of_two_cancelled_ones_that_the_server_en
             request.cancel()
             await asyncio.wait({request})
         _, completed = await post(running, COMPLETIONS, prompt=words(1900), max_tokens=4, ignore_eos=True)
-        assert (completed.completion_tokens, running.runtime.core.loads) == (4, 1)
+        assert (completed.completion_tokens, running.runtime.core.lifecycle.loads) == (4, 1)
 
 
 async def error_for_prompt(running, count):
@@ -520,7 +520,7 @@ async def test_a_short_request_runs_beside_an_answer_without_a_limit(tmp_path):
         while not isinstance(await anext(endless), HttpChunk):
             pass
         _, completed = await post(running, CHAT, **prompt_fields(CHAT, "da"), max_tokens=32_000, stop=["a", "e", "i", "o", "u"])
-        assert (completed.completion_tokens > 0, running.runtime.core.slots.busy, running.runtime.core.loads) == (True, 1, 1)
+        assert (completed.completion_tokens > 0, running.runtime.core.slots.busy, running.runtime.core.lifecycle.loads) == (True, 1, 1)
         await endless.aclose()
 
 

@@ -103,7 +103,7 @@ async def test_a_lone_tool_call_is_generated_once_on_a_cache_that_was_planned_fo
         with capture_logs() as logs:
             *_, arguments, reason, counts = await Chat(running, stream=is_stream, **AGENT).answer()
         assert (arguments, reason) == ([{"text": "".join(FILE)}], "tool_calls")
-        assert (meter.tokens, pauses_in(logs), running.runtime.core.loads) == (pytest.approx(sum(counts), abs=4), [], 1)
+        assert (meter.tokens, pauses_in(logs), running.runtime.core.lifecycle.loads) == (pytest.approx(sum(counts), abs=4), [], 1)
 
 
 @needs_meter
@@ -116,7 +116,7 @@ async def test_a_tool_call_streams_and_a_prompt_that_waits_for_its_end_blocks_no
         long = Chat(running, "x" * 25_000, max_tokens=1)
         await eventually(lambda: running.runtime.core.slots.waits.waiting)
         await Chat(running, max_tokens=1).task
-        assert (FILE[-1].encode() in writing.body, long.task.done(), running.runtime.core.loads) == (False, False, 1)
+        assert (FILE[-1].encode() in writing.body, long.task.done(), running.runtime.core.lifecycle.loads) == (False, False, 1)
         meter.set_pace(0)
         assert (await writing.answer())[2] == [{"text": "".join(FILE)}]
         assert (await long.task).prompt_tokens > 25_000
@@ -131,7 +131,7 @@ async def test_text_pauses_at_once_for_a_prompt_that_needs_a_larger_cache(tmp_pa
         await eventually(lambda: meter.tokens > 60)
         meter.set_pace(0.5)
         long = Chat(running, "x" * 6000, max_tokens=1)
-        await eventually(lambda: running.runtime.core.loads == 2)
+        await eventually(lambda: running.runtime.core.lifecycle.loads == 2)
         meter.set_pace(0)
         await long.task
         assert (await text.answer())[1] == "Start" + "".join(FILE)
@@ -144,7 +144,7 @@ async def test_a_call_that_the_cache_has_no_space_for_gets_a_larger_one_before_i
     async with serving(tmp_path) as running:
         with capture_logs() as logs:
             answer = await Chat(running, **AGENT).answer()
-        assert (answer[2], len(pauses_in(logs)), running.runtime.core.loads) == ([{"text": "".join(FILE)}], 1, 2)
+        assert (answer[2], len(pauses_in(logs)), running.runtime.core.lifecycle.loads) == ([{"text": "".join(FILE)}], 1, 2)
 
 
 @needs_meter
@@ -251,11 +251,11 @@ async def test_agents_that_start_during_a_call_get_one_restart_after_it_and_keep
             agents = [await endless_call(running, meter), *(Chat(running, letter * 1000, **AGENT) for letter in "xyz")]
             await eventually(lambda: len(waiting(running)) == 3)
             await Chat(running, max_tokens=1).task
-            assert (agents[0].task.done(), running.runtime.core.loads) == (False, 1)
+            assert (agents[0].task.done(), running.runtime.core.lifecycle.loads) == (False, 1)
             assert running.runtime.request_status(agents[1].progress).phase is Phase.QUEUED
             meter.set_pace(0)
             assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 4
-        assert running.runtime.core.loads == 2
+        assert running.runtime.core.lifecycle.loads == 2
     assert not [line for line in logs if line["event"] in ("tool_call_held", "response_paused")]
     assert {line["lacks_memory"] for line in logs if line["event"] == "waited_for_kv_cache"} == {False}
 
@@ -282,7 +282,7 @@ async def test_a_call_that_outlasts_a_wait_lets_the_agent_run_beside_it(tmp_path
         waits, [job] = running.runtime.core.slots.waits, waiting(running)
         waits.agents[job] = waits.agents[job]._replace(began_at=-1e8, until=0)
         await eventually(lambda: TEXT[2].encode() in agents[1].body)
-        assert (agents[0].task.done(), running.runtime.core.loads) == (False, 1)
+        assert (agents[0].task.done(), running.runtime.core.lifecycle.loads) == (False, 1)
         meter.set_pace(0)
         assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 2
 
@@ -320,7 +320,7 @@ async def test_tools_that_the_template_cannot_show_are_rejected_and_get_no_cache
     async with serving(tmp_path, TEXT, PLAIN) as running:
         errors = await asyncio.gather(*(Chat(running, str(number), **AGENT).task for number in range(4)), return_exceptions=True)
         assert [error.field for error in errors] == ["tools"] * 4
-        assert (running.runtime.core.loads, running.runtime.core.cache.get(Replica("m")).option.tokens < 16_384) == (1, True)
+        assert (running.runtime.core.lifecycle.loads, running.runtime.core.cache.get(Replica("m")).option.tokens < 16_384) == (1, True)
 
 
 async def test_a_chat_takes_no_more_ram_than_one_whole_context(tmp_path):
@@ -384,7 +384,7 @@ async def test_a_stream_that_cannot_pause_does_not_start_on_a_server_that_is_abo
     async with serving(tmp_path) as running:
         chat = Chat(running, grammar='root ::= "Then"', max_tokens=1000)
         await eventually(lambda: chat.body)
-        assert running.runtime.core.loads == 2
+        assert running.runtime.core.lifecycle.loads == 2
         assert (await chat.answer())[1] == "Then"
         assert (await others[0].task).prompt_tokens > 25_000
 

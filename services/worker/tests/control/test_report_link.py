@@ -105,27 +105,17 @@ async def test_a_reconnect_sends_a_full_report_and_possibly_lost_outcomes(models
         raise
 
 
-async def test_a_peer_that_supports_deltas_gets_them_after_a_full_report(models: Path) -> None:
-    async with listening() as (peer, port):
-        peer.takes_changes = True
-        async with serving(settings_for(models=models, coordinator_port=port), SteeredEngine()) as (running, stub):
-            await peer.until_reported(lambda report: report.sequence >= 1)
-            for model in ("a", "b", "a"):
-                assert len(await responses_of(stub.Forward(request(model=model), timeout=HANG_TIMEOUT_S))) == 3
-            await peer.until_reported(lambda report: not report.busy_slots and report.cache.hits == 1)
-            reports, reader = list(peer.streams[-1].reports), ReportReader()
-            assert [report.base_sequence for report in reports] == [0, *(report.sequence for report in reports[:-1])]
-            known = [reader.read(report) for report in reports][-1]
-            assert known.models == running.reporter.state().models
-            assert known.timings == running.reporter.state().timings
-
-
-async def test_a_peer_without_delta_support_gets_full_reports(models: Path) -> None:
-    async with listening() as (peer, port), serving(settings_for(models=models, coordinator_port=port), SteeredEngine()) as (_, stub):
+async def test_a_peer_gets_deltas_after_a_full_report(models: Path) -> None:
+    async with listening() as (peer, port), serving(settings_for(models=models, coordinator_port=port), SteeredEngine()) as (running, stub):
         await peer.until_reported(lambda report: report.sequence >= 1)
-        assert len(await responses_of(stub.Forward(request(), timeout=HANG_TIMEOUT_S))) == 3
-        await peer.until_reported(lambda report: list(report.loaded_models) == ["a"])
-        assert not any(report.base_sequence for report in peer.streams[-1].reports)
+        for model in ("a", "b", "a"):
+            assert len(await responses_of(stub.Forward(request(model=model), timeout=HANG_TIMEOUT_S))) == 3
+        await peer.until_reported(lambda report: not report.busy_slots and report.cache.hits == 1)
+        reports, reader = list(peer.streams[-1].sent), ReportReader()
+        assert [report.base_sequence for report in reports] == [0, *(report.sequence for report in reports[:-1])]
+        known = [reader.read(report) for report in reports][-1]
+        assert known.models == running.reporter.state().models
+        assert known.timings == running.reporter.state().timings
 
 
 async def test_commands_are_executed_and_get_results(models: Path) -> None:

@@ -8,17 +8,20 @@ from worker_world import World, generate, world
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.worker_state import GpuSource, ModelPhase
-from roost.worker.control.schedulers.reporter import Clocks, Reporter
+from roost.worker.control.schedulers.reporter import Reporter
+from roost.worker.core.reporting.reports import ReportBuilder
 
 
 def reporter_of(here: World) -> Reporter:
-    return Reporter(here.runtime.core, lambda: None, epoch=7, clocks=Clocks(monotonic=time.monotonic, wall=lambda: 1_800_000_000.0))
+    return Reporter(ReportBuilder(here.runtime.core, epoch=7), lambda: None)
 
 
 async def test_an_idle_worker_reports_its_identity() -> None:
     async with world() as here:
+        began_at = time.time()
         state = reporter_of(here).next_report(outcomes=())
-        assert (state.epoch, state.sequence, state.timestamp) == (7, 1, 1_800_000_000.0)
+        assert (state.epoch, state.sequence) == (7, 1)
+        assert began_at <= state.timestamp <= time.time()
         assert (state.models, state.memory_used_bytes, state.queue_depth) == ({}, 0, 0)
         assert (state.gpu_utilization, state.gpu_source) == (0.0, GpuSource.BUSY_SLOTS)
 
@@ -51,10 +54,8 @@ async def test_a_load_that_takes_longer_than_expected_is_still_not_ready() -> No
         await waiting.until_accepted()
         started = here.runtime.core.cache
         (residency,) = started.resident
-        late = Reporter(
-            here.runtime.core, lambda: None, epoch=1, clocks=Clocks(monotonic=lambda: residency.load_started_at + 60, wall=lambda: 0.0)
-        )
-        assert late.state().models["a"].ready_in_s > 0
+        late = reporter_of(here).builder.state(residency.load_started_at + 60, 0.0)
+        assert late.models["a"].ready_in_s > 0
         here.engine.let_loads()
         await waiting.completed()
 
@@ -81,7 +82,7 @@ async def test_the_reported_catalogue_has_estimated_and_then_measured_load_times
 async def test_device_readings_are_reported_as_such() -> None:
     async with world() as here:
         readings = iter([None, 0.75, 0.75])
-        reporter = Reporter(here.runtime.core, lambda: next(readings), epoch=7, clocks=Clocks(monotonic=time.monotonic, wall=time.time))
+        reporter = Reporter(ReportBuilder(here.runtime.core, epoch=7), lambda: next(readings))
         assert reporter.state().gpu_source is GpuSource.BUSY_SLOTS
         assert (reporter.state().gpu_utilization, reporter.state().gpu_source) == (0.75, GpuSource.NVML)
 

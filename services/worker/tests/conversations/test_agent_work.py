@@ -132,7 +132,7 @@ async def test_agents_that_evict_each_other_get_a_larger_cache_unless_a_restart_
                 text, usage = await ask(running, chat)
                 chat.append({"role": "assistant", "content": text})
                 assert turn == 0 or computed(usage) < 100
-        assert running.runtime.core.loads == loads
+        assert running.runtime.core.lifecycle.loads == loads
 
 
 async def test_agents_that_start_together_and_cannot_fit_get_a_larger_cache_at_once(tmp_path, monkeypatch):
@@ -143,7 +143,7 @@ async def test_agents_that_start_together_and_cannot_fit_get_a_larger_cache_at_o
         await ask(running, [said("user", 1, 0)])
         answers = await asyncio.gather(*(ask(running, [said("system", 2100, 0), said("user", 20, seed)]) for seed in range(4)))
         assert sum(computed(usage) for _, usage in answers) < 2500
-        assert running.runtime.core.loads >= 2
+        assert running.runtime.core.lifecycle.loads >= 2
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])

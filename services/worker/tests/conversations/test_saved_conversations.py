@@ -127,7 +127,7 @@ async def test_an_error_on_a_restored_slot_costs_its_file_and_a_prefill(tmp_path
         assert (completed.completion_tokens, completed.cached_tokens) == (4, 0)
         assert len(before) == 1
         assert before[0] not in list(stores[0])
-        assert running.runtime.core.loads == 1
+        assert running.runtime.core.lifecycle.loads == 1
 
 
 async def test_requests_that_turn_the_cache_off_do_not_end_the_saving_of_others(tmp_path):

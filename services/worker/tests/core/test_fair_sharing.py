@@ -10,7 +10,8 @@ from roost.cluster.decision import Tenant
 from roost.cluster.errors import NoCapacity
 from roost.cluster.replica import Replica
 from roost.worker.core.cache.model_cache import MAX_WAITING_LOADS
-from roost.worker.core.effects import Close, Grant, Reject, StartLoad
+from roost.worker.core.cache.residency import Close, StartLoad
+from roost.worker.core.effects import Grant, Reject
 from roost.worker.core.worker_core import Capacity, WorkerCore
 
 QUIET, FLOOD, HEAVY = Tenant("quiet"), Tenant("flood"), Tenant("heavy", 3.0)
@@ -71,9 +72,9 @@ def test_a_quiet_tenants_request_overtakes_a_flood_and_gets_that_queue_position(
     worker = SteppedWorker()
     worker.send(FLOOD, count=50)
     worker.step(3)
-    assert worker.core.position(Request("m0", tenant=QUIET), worker.now) == 1
+    assert worker.core.arrivals.position(Request("m0", tenant=QUIET), worker.now) == 1
     quiet = worker.send(QUIET)
-    assert worker.core.slots.ahead(quiet, worker.now) == 1
+    assert worker.core.slots.queue.position(quiet, worker.now) == 1
     worker.step()
     assert worker.running is quiet
 
@@ -84,7 +85,7 @@ def test_requests_without_a_tenant_share_as_one_tenant():
     worker.send(FLOOD, count=20)
     worker.step(20)
     assert sum(job.tenant == FLOOD for job in worker.served) == 10
-    assert worker.core.slots.depth_by_priority()[0] == 20
+    assert worker.core.slots.queue.depth_by_priority()[0] == 20
     worker.finish()
 
 

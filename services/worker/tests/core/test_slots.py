@@ -58,7 +58,7 @@ def test_time_queued_in_a_scheduler_counts_towards_aging() -> None:
     slots = Slots(1, queue_capacity=8, aging_s=1.0)
     low = job(residency("a"), 0)
     slots.admit(job(residency("a"), 5), 0.0)
-    assert (slots.position(Replica("a"), 0, 0.0), slots.position(Replica("a"), 0, 0.0, 6.0)) == (1, 0)
+    assert (slots.queue.ahead_of(None, Replica("a"), 0, 0.0, 0.0), slots.queue.ahead_of(None, Replica("a"), 0, 0.0, 6.0)) == (1, 0)
     slots.admit(low, 0.0, 6.0)
     assert slots.next(0.0) is low
 

@@ -13,8 +13,8 @@ from roost.cluster.decision import Tenant
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity, RoostError, WorkerDraining
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import MIN_READY_IN_S, CacheResult, ModelPhase, ModelStatus, WorkerState
-from roost.worker.core.cache.residency import Residency, Stage
-from roost.worker.core.effects import Close, Grant, Ready, Reject, ReportChange, StartLoad
+from roost.worker.core.cache.residency import Close, Residency, Stage, StartLoad
+from roost.worker.core.effects import Grant, Ready, Reject, ReportChange
 from roost.worker.core.jobs import Holder, Job
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore

@@ -62,7 +62,7 @@ async def test_a_squeezed_model_returns_to_the_gpu_when_it_is_idle_and_there_is_
         await running.runtime.load("a", is_pinned=True)
         set_load_s(running, 0.01, "a")
         gpus.take(0, 0)
-        await eventually(lambda: running.runtime.core.loads == 2)
+        await eventually(lambda: running.runtime.core.lifecycle.loads == 2)
         await generate(running, "a")
         assert gpus.used(0) > 30 * 680_000
         assert running.runtime.core.cache.get(Replica("a")).is_pinned
@@ -89,7 +89,7 @@ async def test_an_embedder_runs_beside_a_chat_model_on_the_gpu_if_both_fit_and_e
             set_load_s(running, 1e6, "chat")
             await embed(running)
             await generate(running, "chat")
-        assert (running.runtime.core.loads, is_on_gpu(running, "chat"), is_on_gpu(running, "embed")) == (2, True, shares_gpu)
+        assert (running.runtime.core.lifecycle.loads, is_on_gpu(running, "chat"), is_on_gpu(running, "embed")) == (2, True, shares_gpu)
     assert not gpus.failures()
 
 
@@ -100,7 +100,7 @@ async def test_a_chat_model_takes_the_gpu_memory_for_embeddings_only_once_it_get
         before = footprint(running, "embed").gpu_bytes
         await embed(running)
         await generate(running, "embed")
-        assert (running.runtime.core.loads, footprint(running, "embed").gpu_bytes > before) == (2, True)
+        assert (running.runtime.core.lifecycle.loads, footprint(running, "embed").gpu_bytes > before) == (2, True)
     assert not gpus.failures()
 
 
@@ -145,7 +145,7 @@ async def test_a_long_prompt_pushes_layers_off_the_gpu_until_it_has_faded(tmp_pa
         monkeypatch.setattr("roost.worker.core.memory.demand.MIN_FADE_S", 0.0)
         await generate(running, "m")
         set_load_s(running, 0.01, "m")
-        await eventually(lambda: running.runtime.core.loads == 3)
+        await eventually(lambda: running.runtime.core.lifecycle.loads == 3)
         assert not running.runtime.core.cache.get(Replica("m")).option.offloaded_bytes
     assert not gpus.failures()
 

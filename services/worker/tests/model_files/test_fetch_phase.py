@@ -122,7 +122,7 @@ async def test_a_new_checksum_gets_the_replaced_file_and_not_a_peers_old_copy(hu
         (tmp_path / "w1/models.toml").write_text(catalogue.replace('a.bin"', f'a.bin"\nsha256 = "{hashlib.sha256(content).hexdigest()}"'))
         await workers[1].reload()
         await workers[1].runtime.load("a")  # the old file serves during the download
-        await eventually(lambda: workers[1].runtime.core.loads == 2)
+        await eventually(lambda: workers[1].runtime.core.lifecycle.loads == 2)
     assert file_in(tmp_path / "w1").read_bytes() == content
 
 

@@ -20,8 +20,8 @@ from roost.cluster.decision import Tenant
 from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import ModelStatus
-from roost.worker.core.cache.residency import Residency
-from roost.worker.core.effects import Close, Effect, Grant, Ready, Reject, ReportChange, StartLoad
+from roost.worker.core.cache.residency import Close, Residency, StartLoad
+from roost.worker.core.effects import Effect, Grant, Ready, Reject, ReportChange
 from roost.worker.core.jobs import Holder
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore
@@ -97,7 +97,7 @@ class CorePlayer:
             case (("cancel" | "done"), name):
                 core.release(self._holders[name], now, is_ok=event == "done")
             case "unload", model:
-                closing = core.commands.unload(model, now)
+                closing = next(iter(core.commands.unload(model, now)), None)
                 yield "was not resident" if closing is None else "closes"
             case "loaded", model:
                 core.lifecycle.loaded(self._residencies[model], int(given.get("parallel", core.catalogue.get(model).max_parallel)), now)

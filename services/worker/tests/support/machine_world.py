@@ -8,9 +8,9 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Holding
 from roost.sim.load.request import SimRequest
-from roost.worker.core.cache.residency import Stage
+from roost.worker.core.cache.residency import Close, Stage, StartLoad
 from roost.worker.core.cache.shared_ram import RamPlace
-from roost.worker.core.effects import Close, Grant, Preempt, Reject, StartLoad
+from roost.worker.core.effects import Grant, Preempt, Reject
 from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions, RunOption
 from roost.worker.core.worker_core import Capacity, WorkerCore
 

@@ -13,8 +13,8 @@ from roost.cluster.memory.pools import HOST, Footprint, Holding, MemoryPool
 from roost.cluster.replica import Replica
 from roost.sim.load.request import SimRequest
 from roost.worker.context.demand import ContextDemand
-from roost.worker.core.cache.residency import Cause, Stage
-from roost.worker.core.effects import Close, Grant, Preempt, Reject, StartLoad
+from roost.worker.core.cache.residency import Cause, Close, Stage, StartLoad
+from roost.worker.core.effects import Grant, Preempt, Reject
 from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions, RunOption
 from roost.worker.core.worker_core import Capacity, WorkerCore
 

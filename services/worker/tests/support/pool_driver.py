@@ -11,8 +11,8 @@ from roost.cluster.decision import Tenant
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity
 from roost.cluster.memory.pools import HOST, Footprint, Holding, MemoryPool
 from roost.cluster.replica import Replica
-from roost.worker.core.cache.residency import Stage
-from roost.worker.core.effects import Close, Grant, Ready, Reject, StartLoad
+from roost.worker.core.cache.residency import Close, Stage, StartLoad
+from roost.worker.core.effects import Grant, Ready, Reject
 from roost.worker.core.worker_core import Capacity, WorkerCore
 
 GPUS, GPU_BYTES, HOST_BYTES, SLOTS, QUEUE = 4, 100, 100, 4, 12

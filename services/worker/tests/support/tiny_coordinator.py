@@ -9,6 +9,8 @@ import grpc
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.cluster.errors import WorkerSuperseded
+from roost.infra.codec.report_deltas import ReportReader
+from roost.infra.codec.workers import state_to_wire
 from roost.infra.errors import to_rpc_status, to_trailers
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2, scheduler_pb2, scheduler_pb2_grpc
 
@@ -18,6 +20,7 @@ class Stream:
     """The coordinator's end of one worker stream."""
 
     reports: list[messages_pb2.WorkerLoadReport] = field(default_factory=list)
+    sent: list[messages_pb2.WorkerLoadReport] = field(default_factory=list)  # as on the wire
     results: list[coordinator_pb2.CommandResult] = field(default_factory=list)
     commands: asyncio.Queue[coordinator_pb2.Command | None] = field(default_factory=asyncio.Queue)
     is_over: bool = False
@@ -26,16 +29,20 @@ class Stream:
         return [outcome.decision_id for report in self.reports for outcome in report.outcomes]
 
 
+def whole_report(reader: ReportReader, report: messages_pb2.WorkerLoadReport) -> messages_pb2.WorkerLoadReport:
+    """Return a stream's next report, with what a delta leaves out."""
+    state = reader.read(report)
+    return state_to_wire(state) if report.base_sequence else report
+
+
 class TinyCoordinator(coordinator_pb2_grpc.CoordinatorServicer):
     """A stand-in coordinator.
 
     `living_epoch`: the worker epoch considered alive; streams with earlier epochs are rejected.
-    `takes_changes`: whether to advertise support for delta reports. Reports are stored as received.
     """
 
     def __init__(self) -> None:
         self.living_epoch = 0
-        self.takes_changes = False
         self.streams: list[Stream] = []
         self._changed = asyncio.Event()
 
@@ -53,9 +60,7 @@ class TinyCoordinator(coordinator_pb2_grpc.CoordinatorServicer):
             if epoch < self.living_epoch:
                 rejection = to_rpc_status(WorkerSuperseded("worker-1", epoch, self.living_epoch))
                 await context.abort(grpc.StatusCode.ABORTED, rejection.message, to_trailers(rejection))
-            yield coordinator_pb2.ConnectResponse(
-                welcome=coordinator_pb2.Welcome(coordinator_epoch=1, dead_after_s=10, takes_changes=self.takes_changes)
-            )
+            yield coordinator_pb2.ConnectResponse(welcome=coordinator_pb2.Welcome(coordinator_epoch=1, dead_after_s=10, takes_changes=True))
             while (command := await stream.commands.get()) is not None:
                 yield coordinator_pb2.ConnectResponse(command=command)
         finally:
@@ -64,9 +69,11 @@ class TinyCoordinator(coordinator_pb2_grpc.CoordinatorServicer):
             self._changed.set()
 
     async def _read(self, stream: Stream, messages: AsyncIterator[coordinator_pb2.ConnectRequest]) -> None:
+        reader = ReportReader()
         async for message in messages:
             if message.WhichOneof("message") == "report":
-                stream.reports.append(message.report)
+                stream.sent.append(message.report)
+                stream.reports.append(whole_report(reader, message.report))
             else:
                 stream.results.append(message.result)
             self._changed.set()

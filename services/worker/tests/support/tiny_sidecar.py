@@ -6,7 +6,9 @@ from contextlib import asynccontextmanager
 
 import grpc
 from hang_timeout import HANG_TIMEOUT_S
+from tiny_coordinator import whole_report
 
+from roost.infra.codec.report_deltas import ReportReader
 from roost.v1 import coordinator_pb2, gossip_pb2, gossip_pb2_grpc, messages_pb2
 
 
@@ -17,7 +19,6 @@ class TinySidecar(gossip_pb2_grpc.GossipServicer):
         self.reports: list[messages_pb2.WorkerLoadReport] = []
         self.results: list[coordinator_pb2.CommandResult] = []
         self.is_ended = False
-        self.takes_changes = False
         self._commands: asyncio.Queue[coordinator_pb2.Command | None] = asyncio.Queue()
         self._changed = asyncio.Event()
 
@@ -28,18 +29,19 @@ class TinySidecar(gossip_pb2_grpc.GossipServicer):
         reading = asyncio.ensure_future(self._read(request_iterator))
         try:
             await self.until(lambda: len(self.reports) > before)
-            yield gossip_pb2.PublishResponse(sidecar_epoch=1, dead_after_s=10, takes_changes=self.takes_changes)
+            yield gossip_pb2.PublishResponse(sidecar_epoch=1, dead_after_s=10, takes_changes=True)
             while (command := await self._commands.get()) is not None:
                 yield gossip_pb2.PublishResponse(command=command)
         finally:
             reading.cancel()
 
     async def _read(self, requests: AsyncIterator[gossip_pb2.PublishRequest]) -> None:
+        reader = ReportReader()
         async for request in requests:
             if request.HasField("result"):
                 self.results.append(request.result)
             else:
-                self.reports.append(request.report)
+                self.reports.append(whole_report(reader, request.report))
             self._changed.set()
         self.is_ended = True
         self._changed.set()

@@ -463,11 +463,6 @@ class Flow[TargetT, DecisionT: WorkerChoice]:
         interrupted.__cause__ = error
         return Fail(interrupted)
 
-    def __repr__(self) -> str:
-        worker = "" if self.decision is None else f" {self.decision.worker_id}"
-        failures = self._failures if self._failures.count else "no failures"
-        return f"<Flow {self.state.value}{worker}, attempt {self.attempt}, {self.token_count} tokens, {failures}>"
-
 
 def _trigger_of(event: object) -> Trigger:
     if type(event) is HttpChunk:  # a response that is not streamed reaches the client only when it is complete

@@ -248,6 +248,3 @@ class WorkerFailures:
         """Build the error that lists every failed attempt at the request. `last` explains why there is no further attempt."""
         retry_after_s = self._last_retry_after_s if self._busy == self.count else 0.0
         return NoWorkerTookIt(self.failures, last, retry_after_s, names_workers=self._names_workers)
-
-    def __repr__(self) -> str:
-        return f"<WorkerFailures {self.count}/{self.limit}, without {', '.join(sorted(self.exclusions)) or '-'}>"

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import random
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, closing
@@ -47,10 +46,11 @@ from roost.worker.control.schedulers.advertised_address import advertised_addres
 from roost.worker.control.schedulers.commands import CommandHandler
 from roost.worker.control.schedulers.dialler import Dialler
 from roost.worker.control.schedulers.peers import CoordinatorStream, SidecarAddresses, SidecarStream, TermFence
-from roost.worker.control.schedulers.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
-from roost.worker.control.schedulers.reporter import Clocks, Reporter
+from roost.worker.control.schedulers.report_link import ReportLink, ReportPeer, ReportSource
+from roost.worker.control.schedulers.reporter import Reporter
 from roost.worker.conversations.store import ConversationStore
-from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
+from roost.worker.core.reporting.report_schedule import MIN_GAP_S
+from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import Engine, ServerLoad
 from roost.worker.execution.kv_transfer import KvTransfer
@@ -158,13 +158,10 @@ async def _worker(
     )
     runtime, reload = models.runtime, models.reload
     runtime.restart.check = reload.check_file
-    clocks = Clocks(monotonic=time.monotonic, wall=time.time)
-    addresses = {"http_address": settings.http_address, "peer_address": settings.peer_address}
-    reporter = Reporter(
-        runtime.core, lambda: None if monitor is None else monitor.utilization, epoch=time.time_ns(), clocks=clocks, **addresses
-    )
-    reporter.set_gpu_status(gpus.status)
-    models.gpu_health.watch(lambda _: reporter.set_gpu_status(models.gpu_health.status))
+    builder = ReportBuilder(runtime.core, epoch=time.time_ns(), http_address=settings.http_address, peer_address=settings.peer_address)
+    reporter = Reporter(builder, lambda: None if monitor is None else monitor.utilization)
+    builder.gpu_status = gpus.status
+    models.gpu_health.watch(lambda _: setattr(builder, "gpu_status", models.gpu_health.status))
     dialler = Dialler()
     links: Links = build_links(settings, runtime, reporter, metrics, dialler)
     dialler.is_superseded = lambda: any(link.is_superseded for link in links)
@@ -202,10 +199,10 @@ async def _worker(
             aclosing(dialler),
             task_scope() as tasks,
         ):
-            reporter.address = await asyncio.to_thread(advertised_address, settings, server.port)
+            builder.address = await asyncio.to_thread(advertised_address, settings, server.port)
             dialler.server = server.native
             await server.set_serving(False, READY_SERVICE)
-            model_tasks = await models.start(tasks, reporter.address)
+            model_tasks = await models.start(tasks, builder.address)
             link_tasks = [(link, tasks.create_task(link.run(), name="scheduler link")) for link in links]
             background = [
                 *model_tasks,
@@ -224,7 +221,7 @@ async def _worker(
                 runtime.core.node_id,
                 server.port,
                 metrics_server.port,
-                reporter.address,
+                builder.address,
                 runtime,
                 reporter,
                 links,
@@ -264,29 +261,21 @@ def _build_server(
     )
 
 
-def build_links(
-    settings: WorkerSettings, runtime: Runtime, reporter: Reporter, metrics: WorkerMetrics, dialler: Dialler | None = None
-) -> Links:
+def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, metrics: WorkerMetrics, dialler: Dialler) -> Links:
     """Create the worker's connection to each configured scheduler, for sending state reports and receiving commands. Does not connect."""
-
-    def timing() -> LinkTiming:
-        backoff = ReconnectBackoff(random.Random())  # noqa: S311 - spreads reconnects, keeps no secret
-        return LinkTiming(schedule=ReportSchedule(settings.report_interval_s), backoff=backoff, clock=time.monotonic)
-
     links: list[Link] = []
     sidecar, term_fence = SidecarAddresses(), TermFence()
     for number, coordinator in enumerate(settings.coordinators, 1):
         outcomes = runtime.core.add_outcome_buffer() if links else runtime.core.outcomes
         peer, source = ReportPeer(coordinator, settings.coordinator_tls), ReportSource(runtime, reporter, outcomes)
-        dial_out = partial(dialler.handle, coordinator=coordinator) if dialler is not None and _can_dial_out(settings) else None
+        dial_out = partial(dialler.handle, coordinator=coordinator) if _can_dial_out(settings) else None
         stream = CoordinatorStream(CommandHandler(runtime, clock=time.monotonic), sidecar, term_fence, number, dial_out)
-        links.append(ReportLink(stream, peer, source, metrics, timing=timing()))
+        links.append(ReportLink(stream, peer, source, metrics, settings.report_interval_s))
     if settings.sidecar:
         outcomes = runtime.core.add_outcome_buffer() if links else runtime.core.outcomes
         peer, source = ReportPeer(settings.sidecar, settings.sidecar_tls), ReportSource(runtime, reporter, outcomes)
-        links.append(
-            ReportLink(SidecarStream(CommandHandler(runtime, clock=time.monotonic), sidecar), peer, source, metrics, timing=timing())
-        )
+        sidecar_stream = SidecarStream(CommandHandler(runtime, clock=time.monotonic), sidecar)
+        links.append(ReportLink(sidecar_stream, peer, source, metrics, settings.report_interval_s))
     return tuple(links)
 
 

@@ -219,13 +219,12 @@ def test_unload_removes_even_a_pinned_model_and_does_not_count_as_an_eviction() 
     lease = ready(cache, "a")
     cache.pin(lease, 1.0)
     cache.release(lease, 1.0)
-    assert cache.unload(Replica("a"), 2.0).effects == (Close(lease.residency, is_eviction=False),)
+    assert cache.unload(Replica("a"), 2.0) == (Close(lease.residency, is_eviction=False),)
     assert cache.pinned_bytes == 0
 
 
 def test_unloading_an_absent_model_does_nothing() -> None:
-    unloaded = ModelCache(100).unload(Replica("a"), 1.0)
-    assert (unloaded.residency, unloaded.effects) == (None, ())
+    assert ModelCache(100).unload(Replica("a"), 1.0) == ()
 
 
 def test_a_lost_model_is_dropped_and_reloaded_for_its_waiting_requests() -> None:

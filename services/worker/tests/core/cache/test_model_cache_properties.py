@@ -91,7 +91,7 @@ class CacheWorld(RuleBasedStateMachine):
     @rule(name=names)
     def unload(self, name: str) -> None:
         try:
-            self.act(self.cache.unload(Replica(name), 0.0).effects)
+            self.act(self.cache.unload(Replica(name), 0.0))
         except ModelInUse:
             assert any(lease.residency.model == name for lease in self.leases)
 

@@ -7,8 +7,7 @@ from pool_driver import GPU_BYTES, HOST_BYTES, NAMES, QUEUE, SLOTS, TENANTS, Poo
 
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
-from roost.worker.core.cache.residency import Stage
-from roost.worker.core.effects import StartFetch, StopFetch
+from roost.worker.core.cache.residency import Stage, StartFetch, StopFetch
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.tiers import ModelFiles
 

@@ -39,7 +39,7 @@ def test_spare_cache_goes_before_a_model_and_the_model_keeps_its_place_in_the_ev
     world.wait(200)
     world.ask("b", 10_000)
     world.wait(2 * LOAD_S)
-    assert (loaded(world), world.core.evictions, world.running("a").tokens) == ({"a", "b"}, 0, LEAST)
+    assert (loaded(world), world.core.lifecycle.evictions, world.running("a").tokens) == ({"a", "b"}, 0, LEAST)
     assert min(world.core.cache.resident, key=lambda each: each.last_use).model == "a"
 
 
@@ -48,7 +48,7 @@ def test_two_conversations_that_fit_together_do_not_take_each_others_cache_in_tu
     for prompt in range(1000, 20_000, 500):
         for name in "ab":
             world.ask(name, prompt)
-    assert (world.core.evictions, len(world.loads) <= 6) == (0, True)
+    assert (world.core.lifecycle.evictions, len(world.loads) <= 6) == (0, True)
 
 
 def test_weights_go_to_ram_only_for_a_long_request_and_return_once_it_has_faded():

@@ -59,7 +59,7 @@ async def test_a_server_that_sleeps_beyond_its_timeout_responds(tmp_path, monkey
         await generate(running)
         flag.touch()
         assert await generate(running)
-        assert (flag.exists(), running.runtime.core.loads) == (False, 1)
+        assert (flag.exists(), running.runtime.core.lifecycle.loads) == (False, 1)
 
 
 @ON_LINUX

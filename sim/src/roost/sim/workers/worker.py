@@ -23,8 +23,8 @@ from roost.sim.workers.cards import CardTurns
 from roost.sim.workers.durations import TimingModel
 from roost.sim.workers.paged_servers import ServerPolls, need_of
 from roost.sim.workers.storage import SimDisk, Storage, catalogue_without_tiers, report_without_tiers
-from roost.worker.core.cache.residency import Residency, Stage
-from roost.worker.core.effects import Close, Effect, Grant, Preempt, Ready, Reject, ReportChange, StartFetch, StartLoad, StopFetch
+from roost.worker.core.cache.residency import Close, Residency, Stage, StartFetch, StartLoad, StopFetch
+from roost.worker.core.effects import Effect, Grant, Preempt, Ready, Reject, ReportChange
 from roost.worker.core.jobs import Holder, Job
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions
 from roost.worker.core.outbox import Outcomes

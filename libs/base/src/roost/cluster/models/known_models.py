@@ -41,9 +41,6 @@ class SharedCatalogue:
         self.lacking_gpu = tuple([model.name for model in placed if model.lacks_gpu])
         self.users = 0
 
-    def __repr__(self) -> str:
-        return f"<SharedCatalogue {len(self.models)} models, {self.users} workers>"
-
 
 class KnownModels:
     """The set of model names that requests may use, merged from all sources."""

@@ -190,7 +190,7 @@ class WorkerModels:
         )
 
         history, self.file_server = ModelHistory(metrics, clock, around.on_event), FileServer(store)
-        hub_cache = HubCache(os.environ, models_dir)
+        hub_cache = self._hub_cache = HubCache(os.environ, models_dir)
         hub_cache.make_space = UnnamedFiles(models_dir, hub_cache, lambda: cluster.file.catalogue, cluster.uploaded_sources).make_space
         store.make_space_with(hub_cache.make_space)
         self._fetcher = Fetcher(
@@ -393,7 +393,7 @@ class WorkerModels:
         for engine in filter(None, map(self._external_engine, self.engines)):
             engine.forget_failures()
         self._check.forget()
-        self._fetcher.forget_failures()
+        self._hub_cache.forget_failures()
         self._recipes.forgive()
         for name in self._sizes.too_large():
             self._recipes.read_files(name)

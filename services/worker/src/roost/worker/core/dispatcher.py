@@ -51,8 +51,10 @@ class JobDispatcher:
         self.tasks = tasks
         self._has_fixed_slots = has_fixed_slots
 
-    def advance(self, now: float) -> None:
-        """After a state change, start the queued requests that can now run, and complete the load commands whose model is ready."""
+    def advance(self, now: float, effects: tuple[CacheEffect, ...] = ()) -> None:
+        """After a state change, apply its `effects`, start the queued requests that can now run, and complete the ready load commands."""
+        if effects:
+            self.apply_cache_effects(effects)
         if self._outdated:
             self._restart_outdated(now)
         if self.preloads:
@@ -244,8 +246,7 @@ class JobDispatcher:
 
     def restart_idle(self, residency: Residency, now: float, cause: Cause, need: CacheNeed, *, is_frugal: bool = False) -> None:
         """Restart a model that nobody is using."""
-        self.apply_cache_effects(self.cache.restart_idle(residency, now, cause, need, is_frugal=is_frugal))
-        self.advance(now)
+        self.advance(now, self.cache.restart_idle(residency, now, cause, need, is_frugal=is_frugal))
 
     def load_unasked(self, replica: Replica, holding: Holding, need: CacheNeed, cause: Cause, now: float) -> None:
         """Load a further replica for `need`, although no caller waits for it. Raises ModelTooLarge, NoCapacity."""
@@ -276,7 +277,7 @@ class JobDispatcher:
             residency.is_outdated = residency.is_growing = residency.is_replaced = False
             if is_replaced:
                 if residency.stage is Stage.READY and not (residency.leases or residency.is_fixed):
-                    self.apply_cache_effects(self.cache.unload(residency.replica, now, cause).effects)
+                    self.apply_cache_effects(self.cache.unload(residency.replica, now, cause))
             elif residency.stage is Stage.READY and residency.leases:
                 spec = self._catalogue.get(residency.model)
                 self.apply_cache_effects(self.cache.restart(residency, now, cause))

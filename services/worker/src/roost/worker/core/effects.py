@@ -7,22 +7,6 @@ from roost.cluster.values import value
 from roost.worker.core.cache.residency import Close, StartFetch, StartLoad, StopFetch
 from roost.worker.core.jobs import Holder, Job, Preload
 
-__all__ = [
-    "LOAD_CHANGED",
-    "STATE_CHANGED",
-    "Close",
-    "Effect",
-    "ExpectLoad",
-    "Grant",
-    "Preempt",
-    "Ready",
-    "Reject",
-    "ReportChange",
-    "StartFetch",
-    "StartLoad",
-    "StopFetch",
-]
-
 
 @value
 class Grant:

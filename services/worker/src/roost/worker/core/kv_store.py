@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.limits import MAX_STATE_BYTES
-from roost.cluster.sizes import format_size
 
 KV_TTL_S: Final = 10.0  # the next worker normally fetches within 0.1 s; after the lease it repeats the prefill
 
@@ -71,6 +70,3 @@ class KvStore[StateT]:
 
     def __len__(self) -> int:
         return len(self._entries)
-
-    def __repr__(self) -> str:
-        return f"<KvStore {len(self._entries)} stored, {format_size(self.bytes)} of {format_size(self._limit_bytes)}>"

@@ -14,7 +14,7 @@ def waiting_status(core: WorkerCore, job: Job, now: float) -> Progress:
     """Return the progress of a queued request, which has no slot yet. `now` is in monotonic seconds."""
     residency = job.lease.residency
     if residency.stage is Stage.READY:
-        ahead = core.slots.ahead(job, now)
+        ahead = core.slots.queue.position(job, now)
         return Progress(Phase.QUEUED, ahead=ahead, eta_s=core.times.mean_service_s() * (ahead + 1) / core.slots.slots)
     expected_s = core.expected.start_s(residency)
     if residency.stage is Stage.FETCHING and (fetch := core.tiers.fetches.get(residency.model)) is not None:

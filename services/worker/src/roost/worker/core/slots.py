@@ -10,7 +10,6 @@ Background jobs have a queue of their own, and get the slots that no other job c
 
 from collections.abc import Callable
 
-from roost.cluster.decision import Tenant
 from roost.cluster.errors import NoCapacity
 from roost.cluster.replica import Replica
 from roost.scheduler.queueing.fairness import TenantTurns
@@ -80,9 +79,6 @@ class Slots:
         self._changed.clear()
         return changed
 
-    def depth_by_priority(self) -> tuple[int, ...]:
-        return self.queue.depth_by_priority()
-
     def queued(self, replica: Replica) -> int:
         return self._queued.get(replica, 0)
 
@@ -93,10 +89,6 @@ class Slots:
         """Count the model's running and queued jobs, without background jobs."""
         running, queued = self.background.get(replica, (0, 0))
         return self._running.get(replica, 0) - running, self._queued.get(replica, 0) - queued
-
-    def position(self, replica: Replica, priority: int, now: float, waited_s: float = 0.0, tenant: Tenant | None = None) -> int:
-        """Count the queued requests that would run before a new request of this priority, which has already waited `waited_s` seconds."""
-        return self.queue.ahead_of(tenant, replica, priority, now, waited_s)
 
     @property
     def is_full(self) -> bool:
@@ -112,10 +104,6 @@ class Slots:
         """Build the queue-full error. `expected_s` is the expected time until the queue has space, and sets the retry delay."""
         retry_s = min(MAX_RETRY_S, max(MIN_RETRY_S, expected_s))
         return NoCapacity(f"the queue is full: {self.queue_capacity} requests wait for {self.slots} slots", retry_s)
-
-    def ahead(self, job: Job, now: float) -> int:
-        """Count the queued requests ahead of the request `job`. Return 0 if `job` is not queued."""
-        return self.queue.position(job, now)
 
     def admit(self, job: Job, now: float, waited_s: float = 0.0) -> None:
         """Queue a request. `waited_s`, its earlier wait in other queues, counts towards priority aging. Check `is_full` first."""

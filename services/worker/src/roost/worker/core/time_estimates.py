@@ -46,7 +46,7 @@ class TimeEstimates:
         """Return the expected total seconds to make this model ready: its wake-up time if it was asleep, otherwise its load time."""
         if residency.awake is None:
             return self.load_s(residency.model)
-        return self._times.measured_wake_s(residency.model) or residency.awake.size_bytes / WAKE_BYTES_PER_S
+        return self._times.timings.get(residency.model, NEVER_MEASURED).wake_time_s or residency.awake.size_bytes / WAKE_BYTES_PER_S
 
     def reload_s(self, name: str, residency: Residency | None) -> float:
         """Return the expected seconds until a model is ready again after an eviction. One that can sleep only has to wake."""

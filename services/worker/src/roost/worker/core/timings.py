@@ -166,10 +166,6 @@ class MeasuredTimes:
             self._times_of(name, now).unload.add(max(MIN_DURATION_S, unload_time_s), now)
             self._update_times(name)
 
-    def measured_wake_s(self, name: str) -> float:
-        """Return the model's smoothed wake time, or 0.0 before it has first woken."""
-        return self._timings.get(name, UNMEASURED).wake_time_s
-
     def record_prefill(self, name: str, token_s: float, *, may_be_cached: bool = False) -> None:
         """Record the prefill time per uncached prompt token.
 

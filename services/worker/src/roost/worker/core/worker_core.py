@@ -157,7 +157,7 @@ class WorkerCore:
         self._expiry = self.commands.expiry
         self.tiers = self.fetches.tiers
         self.statuses = Statuses(catalogue, self.cache, self.slots, self.expected, self.tiers, self.tasks, self._work_of)
-        self._arrivals = JobArrivals(
+        self.arrivals = JobArrivals(
             node_id, catalogue, self._dispatcher, self.fetches, self._expiry, self.statuses, self.expected, self.times
         )
 
@@ -184,7 +184,7 @@ class WorkerCore:
             choose = partial(replica_for, self.cache, number=replica, may_start=starts_replica, find_conversation=find)
         if need.required:
             choose = partial(self._large_enough, choose, need, now, may_start=not request.is_background)
-        return self._arrivals.arrive(request, now, waited_s, time_left_s, max_tokens, need, step, choose)
+        return self.arrivals.arrive(request, now, waited_s, time_left_s, max_tokens, need, step, choose)
 
     def _large_enough(
         self, choose: Callable[[ModelSpec], Replica] | None, need: CacheNeed, now: float, spec: ModelSpec, *, may_start: bool
@@ -266,8 +266,7 @@ class WorkerCore:
                 self.statuses.overlaps.ended(holder.model, self.statuses.requests_of(holder.model), now, is_ok=is_ok)
         else:
             self._dispatcher.preloads.remove(holder)
-        self._dispatcher.apply_cache_effects(self.cache.release(holder.lease, now))
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, self.cache.release(holder.lease, now))
 
     def _withdraw_turn(self, job: Job, now: float) -> None:
         self.conversations.withdraw(job)
@@ -303,7 +302,7 @@ class WorkerCore:
         loading = [each for each in self.cache.resident if each.replica in replicas and each.stage is Stage.LOADING]
         overdue = {each.replica for each in loading if self.expected.remaining_start(each, now).is_overdue}
         waiting = [job for job in jobs if job.can_reroute or (job.replica in overdue and job.can_leave_overdue_load)]
-        rerouted = sorted(waiting, key=lambda job: (self.slots.ahead(job, now), job.number))[:requests]
+        rerouted = sorted(waiting, key=lambda job: (self.slots.queue.position(job, now), job.number))[:requests]
         for job in rerouted:
             self._dispatcher.abort(job, HandedOver(self.node_id), now)
         if rerouted:
@@ -313,8 +312,7 @@ class WorkerCore:
     def review_turns(self, now: float) -> None:
         """Start the loads that waited for an agent which has not returned, or whose turn is over. End a drain that is stuck."""
         if self.cache.has_waiting:
-            self._dispatcher.apply_cache_effects(self.cache.advance_loads(now))
-            self._dispatcher.advance(now)
+            self._dispatcher.advance(now, self.cache.advance_loads(now))
 
     def age_measurements(self, now: float) -> None:
         """Let the speeds and load times that nothing has confirmed lately fade. Call this before each report."""
@@ -350,7 +348,7 @@ class WorkerCore:
 
     def migrate_to(self, served_elsewhere: AbstractSet[str]) -> None:
         """Have a stopping worker's requests migrate now, if others serve their model or adapter. Background work alone keeps none here."""
-        jobs = [job for job in self._dispatcher.holders.values() if isinstance(job, Job)]
+        jobs = self.jobs()
         staying = {job.adapter or job.model for job in jobs if not job.is_background} - served_elsewhere
         self._leaving = {job.adapter or job.model for job in jobs} - staying
 
@@ -399,14 +397,6 @@ class WorkerCore:
     def is_draining(self) -> bool:
         return self._dispatcher.is_draining
 
-    @property
-    def loads(self) -> int:
-        return self.lifecycle.loads
-
-    @property
-    def evictions(self) -> int:
-        return self.lifecycle.evictions
-
     def effects(self) -> list[Effect]:
         """Return and clear the pending actions for the caller to execute, such as loading a model. Any `ReportChange` comes last."""
         outbox = self._outbox
@@ -426,10 +416,6 @@ class WorkerCore:
         buffer = Outcomes()
         self._outbox.outcome_buffers.append(buffer)
         return buffer
-
-    def position(self, request: IncomingRequest, now: float, *, waited_s: float = 0.0) -> int:
-        """Count the queued jobs that would run before this request if it arrived now."""
-        return self._arrivals.position(request, now, waited_s=waited_s)
 
     def catalogue_models(self) -> tuple[CatalogueModel, ...]:
         """Return the worker's configured models for reporting to schedulers: sorted by name, with expected load times."""

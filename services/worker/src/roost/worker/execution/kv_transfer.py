@@ -175,9 +175,6 @@ class KvTransfer:
                     return address_for_worker(state.workers[0].report)
         raise KvFetchFailed(f"no scheduler has an address for {worker_id}")
 
-    def __repr__(self) -> str:
-        return f"<KvTransfer {self._store!r}>"
-
 
 async def _next(call: grpc.aio.UnaryStreamCall[worker_pb2.ExportStateRequest, Part]) -> Part:
     """Read the next message within MESSAGE_TIMEOUT_S. Raises KvFetchFailed if the stream ends."""

@@ -106,9 +106,6 @@ class PreflightChecks:
             return f"checking the model's source timed out after {CHECK_TIMEOUT_S:g} s"
         return ""
 
-    def __repr__(self) -> str:
-        return f"<PreflightChecks {len(self._running)} running, {len(self._failed)} failed>"
-
 
 class ModelPreparation:
     """The steps that come before the admission of both requests and load commands.

@@ -36,6 +36,3 @@ class Restart:
             await wait_at_most(None if self._grace_s is None else self._grace_s + MIGRATION_TIMEOUT_S, wait_idle())
             if self._wanted.is_set():
                 return
-
-    def __repr__(self) -> str:
-        return f"<Restart {'wanted' if self._wanted.is_set() else 'not wanted'}>"

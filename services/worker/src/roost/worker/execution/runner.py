@@ -180,7 +180,7 @@ class RequestRunner:
         if step.offers_tools:
             progress.tool_calls = ToolCallFinder()
         now = self._clock()
-        position = self._core.position(request, now, waited_s=request.waited_s)
+        position = self._core.arrivals.position(request, now, waited_s=request.waited_s)
         fit = RequestFit(body, request.generated.tokens)
         try:
             spec = self._core.catalogue.get(request.model)

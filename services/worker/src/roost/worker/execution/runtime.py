@@ -153,7 +153,7 @@ class Runtime:
         while True:
             self._changed.clear()
             try:
-                closing = self.core.commands.unload_replicas(name, self._clock(), cause)
+                closing = self.core.commands.unload(name, self._clock(), cause)
             except ModelInUse:
                 if not when_free:
                     raise

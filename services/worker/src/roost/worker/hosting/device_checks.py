@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from roost.cluster.errors import ModelLoadFailed
@@ -113,9 +114,7 @@ class DeviceChecks:
             raise self._replanned(residency.replica)
 
     async def _close(self, residency: Residency, model: LoadedModel) -> None:
-        async def close() -> None:
-            await boundary.close(model, residency.model)
-
+        close = partial(boundary.close, model, residency.model)
         with suppress(UnloadFailed):
             await (close() if self._gpus is None else self._gpus.close(residency, close))
 

@@ -13,8 +13,8 @@ from roost.cluster.errors import ModelLoadFailed, NoCapacity, RoostError
 from roost.cluster.memory.pools import Holding
 from roost.cluster.replica import Replica
 from roost.infra.telemetry.logs import get_logger
-from roost.worker.core.cache.residency import Residency
-from roost.worker.core.effects import Effect, StartFetch, StartLoad, StopFetch
+from roost.worker.core.cache.residency import Residency, StartFetch, StartLoad, StopFetch
+from roost.worker.core.effects import Effect
 from roost.worker.core.tiers import ModelFiles
 from roost.worker.driver import EffectDriver
 from roost.worker.hosting.model_history import ModelHistory
@@ -119,10 +119,6 @@ class Fetcher:
         except Exception as error:  # a bug must not end the worker
             log.exception("model_fetch_failed", model=entry.name)
             raise ModelLoadFailed(entry.name, f"the fetch failed: {error!r}") from error
-
-    def forget_failures(self) -> None:
-        """Try the downloads again that were left to the models' servers."""
-        self._hub_cache.forget_failures()
 
     def cached_bytes(self, spec: ModelSpec) -> int:
         """Return the size of a model's weights in its server's Hugging Face cache, or 0 if they are not there. Blocks."""

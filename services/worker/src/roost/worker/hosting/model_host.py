@@ -14,8 +14,8 @@ from roost.cluster.replica import Replica, log_fields
 from roost.cluster.worker_state import CacheResult
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.conversations.store import MAX_UNLOAD_SAVE_S
-from roost.worker.core.cache.residency import Cause, Residency, Stage
-from roost.worker.core.effects import Close, Effect, StartLoad
+from roost.worker.core.cache.residency import Cause, Close, Residency, Stage, StartLoad
+from roost.worker.core.effects import Effect
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary

@@ -97,24 +97,19 @@ class ModelRecipes:
         """Return the ways in which a model could start now. Return None if it has no choice, or if its file has gone."""
         replica = replica if replica in self._wanted else Replica(replica.model)
         recipe = self._wanted.get(replica)
-        if recipe is not None and recipe.spec.auto_size is not None:
-            return self._server_options(replica, recipe)
-        if recipe is None or recipe.facts.file is None or not self.has_files(replica):
+        if recipe is None or (recipe.spec.auto_size is None and (recipe.facts.file is None or not self.has_files(replica))):
             return None
+        file = recipe.facts.file if recipe.spec.auto_size is None else None  # None for a vLLM or SGLang server
         facts = with_option(recipe.facts, None, is_on_cpu=False)
-        if not recipe.entry.has_file:
+        if file is not None and not recipe.entry.has_file:
             facts = replace(facts, ram=self._ram.ram_of(settings_for(recipe.entry, facts, self.machine)))
         known = self._options.get(replica)
         if known is None or known[:3] != (recipe.entry, facts, self.machine):
-            options = options_for(recipe_for(recipe.entry, facts, self.machine), recipe.facts.file, self.machine)
+            if file is None:
+                options = server_options(recipe.entry, facts, self.machine)
+            else:
+                options = options_for(recipe_for(recipe.entry, facts, self.machine), file, self.machine)
             known = self._options[replica] = (recipe.entry, facts, self.machine, options)
-        return known[3]
-
-    def _server_options(self, replica: Replica, recipe: ModelRecipe) -> ModelOptions | None:
-        facts = with_option(recipe.facts, None, is_on_cpu=False)
-        known = self._options.get(replica)
-        if known is None or known[:3] != (recipe.entry, facts, self.machine):
-            known = self._options[replica] = (recipe.entry, facts, self.machine, server_options(recipe.entry, facts, self.machine))
         return known[3]
 
     # --- facts ---

@@ -54,6 +54,3 @@ class IncomingKvCache:
         self._digest.update(part.piece)
         self._pieces.append(part.piece)
         return None
-
-    def __repr__(self) -> str:
-        return f"<IncomingKvCache {self._received_bytes}/{self.size_bytes} bytes>"

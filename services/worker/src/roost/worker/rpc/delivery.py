@@ -249,6 +249,3 @@ class Deliveries:
             delivery.is_migration_counted = True
             self._metrics.migrated(why.value, is_handed_over=delivery.can_migrate(why))
         return why is not None and delivery.can_migrate(why)
-
-    def __repr__(self) -> str:
-        return f"<Deliveries {len(self._active)} active, {self._fence!r}>"

@@ -15,7 +15,7 @@ from roost.cluster.worker_state import MAX_DURATION_S
 from roost.worker.checksums import short_digest
 from roost.worker.control.model_sizes import FOLDER, identity_of
 from roost.worker.control.resources.measured_files import read_measured, save_measured
-from roost.worker.core.effects import StartLoad
+from roost.worker.core.cache.residency import StartLoad
 from roost.worker.driver import EffectDriver
 from roost.worker.recipes.model_recipes import ModelRecipes
 

@@ -8,8 +8,8 @@ from typing import Final
 from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
 from roost.infra.telemetry.logs import get_logger
-from roost.worker.core.cache.residency import Stage
-from roost.worker.core.effects import STATE_CHANGED, Close, Effect, ReportChange, StartLoad
+from roost.worker.core.cache.residency import Close, Stage, StartLoad
+from roost.worker.core.effects import STATE_CHANGED, Effect, ReportChange
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.command.launch import Launch
 from roost.worker.engines.command.starter import ServerStarter, VllmSpeedup, is_own_vllm

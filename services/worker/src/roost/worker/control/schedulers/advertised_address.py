@@ -26,14 +26,14 @@ async def follow_address(settings: WorkerSettings, reporter: Reporter) -> None:
         return
     while True:
         await asyncio.sleep(CHECK_S)
-        host, _, port = reporter.address.rpartition(":")
+        host, _, port = reporter.builder.address.rpartition(":")
         host = host.strip("[]")
         if not (is_lost(host) or has_no_address(host)):
             continue
         address = await asyncio.to_thread(_next_address, settings, host, int(port))
-        if address and address != reporter.address:
-            get_logger().info("address_changed", old=reporter.address, new=address)
-            reporter.address = address
+        if address and address != reporter.builder.address:
+            get_logger().info("address_changed", old=reporter.builder.address, new=address)
+            reporter.builder.address = address
 
 
 def _next_address(settings: WorkerSettings, lost: str, port: int) -> str:

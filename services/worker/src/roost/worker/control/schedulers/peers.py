@@ -79,12 +79,6 @@ class CoordinatorStream:
             can_dial_out=self._dial_out is not None,
         )
 
-    def accepts_deltas(self, welcome: coordinator_pb2.ConnectResponse) -> bool:
-        return welcome.welcome.takes_changes
-
-    def command(self, message: coordinator_pb2.ConnectResponse) -> coordinator_pb2.Command:
-        return message.command
-
     async def handle_message(self, message: coordinator_pb2.ConnectResponse) -> coordinator_pb2.ConnectRequest | None:
         """Execute a command from the central scheduler and return the result message. Return None for the handshake message."""
         if message.HasField("dial_out") and self._dial_out is not None:
@@ -116,12 +110,6 @@ class SidecarStream:
 
     def report(self, report: messages_pb2.WorkerLoadReport) -> gossip_pb2.PublishRequest:
         return gossip_pb2.PublishRequest(report=report)
-
-    def accepts_deltas(self, welcome: gossip_pb2.PublishResponse) -> bool:
-        return welcome.takes_changes
-
-    def command(self, message: gossip_pb2.PublishResponse) -> coordinator_pb2.Command:
-        return message.command
 
     async def handle_message(self, message: gossip_pb2.PublishResponse) -> gossip_pb2.PublishRequest | None:
         """Handle a message from the worker's gossip sidecar: run its command and return the result, or store the addresses that it sent."""

@@ -5,7 +5,9 @@ The worker keeps serving while the stream is down; only routing depends on it.
 
 import asyncio
 import enum
-from collections.abc import Callable, Coroutine
+import random
+import time
+from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -20,7 +22,7 @@ from roost.infra.process.slices import collect_in_slices
 from roost.infra.rpc.channels import open_channel
 from roost.infra.telemetry.logs import get_logger
 from roost.infra.tls import TlsFiles, explain_connection_error
-from roost.v1 import coordinator_pb2, messages_pb2
+from roost.v1 import coordinator_pb2, gossip_pb2, messages_pb2
 from roost.worker.control.schedulers.reporter import Reporter
 from roost.worker.core.outbox import Outcomes
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
@@ -53,12 +55,6 @@ class PeerStream[Up, Down](Protocol):
 
     def report(self, report: messages_pb2.WorkerLoadReport) -> Up: ...
 
-    def accepts_deltas(self, welcome: Down) -> bool:
-        """Return whether the scheduler's handshake message allows the worker to send deltas instead of full state reports."""
-        ...
-
-    def command(self, message: Down) -> coordinator_pb2.Command: ...
-
     async def handle_message(self, message: Down) -> Up | None:
         """Handle a message from the scheduler, such as a command, and return the worker's reply, if any."""
         ...
@@ -77,13 +73,12 @@ class _EndReason(enum.Enum):
 class _Session[Up, Down]:
     """One open gRPC stream from the worker to a scheduler. A lock serialises writes, because gRPC allows only one at a time.
 
-    `last` is the last state report sent. The next report may contain only the changes since then.
+    `last` is the last state report sent. The next report contains only the changes since then.
     """
 
     call: grpc.aio.StreamStreamCall[Up, Down]
     epoch: int
     last: WorkerState | None = None
-    accepts_deltas: bool = False
     parts: CatalogueParts = field(default_factory=CatalogueParts)
     write_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     commands: set[asyncio.Task[None]] = field(default_factory=set)
@@ -100,19 +95,6 @@ class ReportPeer:
     target: str
     tls: TlsFiles | None = None
 
-    def dial(self) -> grpc.aio.Channel:
-        """Open a new gRPC channel to the scheduler. Reusing a channel would add gRPC's own backoff to each reconnect."""
-        return open_channel(self.target, tls=self.tls)
-
-
-@dataclass(frozen=True, slots=True)
-class LinkTiming:
-    """Timing of a worker's connection to a scheduler: when to send state reports, the reconnect backoff, and a monotonic clock."""
-
-    schedule: ReportSchedule
-    backoff: ReconnectBackoff
-    clock: Callable[[], float]
-
 
 @dataclass(frozen=True, slots=True)
 class ReportSource:
@@ -126,15 +108,15 @@ class ReportSource:
     outcomes: Outcomes
 
 
-class ReportLink[Up, Down]:
+class ReportLink[Up, Down: coordinator_pb2.ConnectResponse | gossip_pb2.PublishResponse]:
     """Keeps a stream of state reports open to one scheduler, reconnecting with backoff, and executes that scheduler's commands."""
 
     def __init__(
-        self, stream: PeerStream[Up, Down], peer: ReportPeer, source: ReportSource, metrics: WorkerMetrics, *, timing: LinkTiming
+        self, stream: PeerStream[Up, Down], peer: ReportPeer, source: ReportSource, metrics: WorkerMetrics, interval_s: float
     ) -> None:
         self.is_connected = False
         self._channel: grpc.aio.Channel | None = None
-        self._changed_at = timing.clock()
+        self._changed_at = time.monotonic()
         self.is_superseded = False
         self._stream = stream
         self._connected_event, self._lost_event = f"{stream.name}_connected", f"{stream.name}_lost"
@@ -142,9 +124,8 @@ class ReportLink[Up, Down]:
         self._reporter = source.reporter
         self._outcomes = source.outcomes
         self._metrics = metrics
-        self._schedule = timing.schedule
-        self._backoff = timing.backoff
-        self._clock = timing.clock
+        self._schedule = ReportSchedule(interval_s)
+        self._backoff = ReconnectBackoff(random.Random())  # noqa: S311 - spreads reconnects, keeps no secret
         self._wake = asyncio.Event()
         self._closing = asyncio.Event()
         self._last_logged = ""
@@ -171,7 +152,7 @@ class ReportLink[Up, Down]:
         True while the worker is connected, and for a 10 s grace period after a disconnect. There is no grace period if a newer process with
         the same worker name has replaced this one.
         """
-        return self.is_connected or (not self.is_superseded and self._clock() - self._changed_at < DECLARED_DEAD_S)
+        return self.is_connected or (not self.is_superseded and time.monotonic() - self._changed_at < DECLARED_DEAD_S)
 
     @property
     def channel(self) -> grpc.aio.Channel | None:
@@ -189,7 +170,7 @@ class ReportLink[Up, Down]:
         A scheduler accepts only the latest-started process of each worker name, so it would otherwise reject this process as outdated.
         """
         known_epoch, self._known_epoch = self._known_epoch, 0
-        was_raised = self._reporter.raise_epoch_above(known_epoch)
+        was_raised = self._reporter.builder.epoch_state.raise_above(known_epoch, time.time_ns())
         self.is_superseded = known_epoch > 0 and not was_raised
         if was_raised:
             log.warning(
@@ -208,12 +189,13 @@ class ReportLink[Up, Down]:
     async def _attempt(self) -> str:
         """Connect to the scheduler and run one report stream. Return why the stream ended."""
         try:
-            async with self._peer.dial() as channel:
+            # A new channel, since reusing one would add gRPC's own backoff to each reconnect.
+            async with open_channel(self._peer.target, tls=self._peer.tls) as channel:
                 self._channel = channel
                 return await self._end_reason(self._run_session(_Session(self._stream.open(channel), self._reporter.epoch)))
         finally:
             self._set_connected(is_connected=False)
-            self._outcomes.stream_lost(self._clock())
+            self._outcomes.stream_lost(time.monotonic())
 
     async def _run_session(self, session: _Session[Up, Down]) -> str:
         """Send a full report, wait for the scheduler's welcome message, then exchange reports and commands until either side closes."""
@@ -226,7 +208,6 @@ class ReportLink[Up, Down]:
             self._backoff.succeeded()
             self.is_superseded = False
             self._set_connected(is_connected=True)
-            session.accepts_deltas = self._stream.accepts_deltas(first)
             return await self._exchange(session, first)
         finally:
             session.call.cancel()
@@ -251,7 +232,7 @@ class ReportLink[Up, Down]:
             self._wake.clear()
             if self._reporter.epoch != session.epoch:  # raised by another link; a stream's epoch is fixed
                 return _EndReason.RENEWED.value
-            due_in_s = 0.0 if session.parts.has_more else self._schedule.due_in(self._clock())
+            due_in_s = 0.0 if session.parts.has_more else self._schedule.due_in(time.monotonic())
             if due_in_s > 0:
                 await wait_at_most(due_in_s, self._wake.wait())
             elif self._catalogue_version != self._core.catalogue_version:
@@ -268,17 +249,17 @@ class ReportLink[Up, Down]:
             encoding = tasks.create_task(self._encode_catalogue(), name=f"{self._stream.name} catalogue")
             while not encoding.done():
                 await asyncio.wait({encoding}, timeout=MIN_GAP_S)
-                if not encoding.done() and self._schedule.due_in(self._clock()) == 0:
+                if not encoding.done() and self._schedule.due_in(time.monotonic()) == 0:
                     await self._report(session)
         await self._report(session, encoding.result())
 
     async def _report(self, session: _Session[Up, Down], catalogue: messages_pb2.Catalogue | None = None) -> None:
         outcomes = self._outcomes.unsent()
-        follows = session.last.sequence if session.accepts_deltas and session.last is not None else 0
+        follows = 0 if session.last is None else session.last.sequence
         state = self._reporter.next_report(outcomes=outcomes, follows=follows)
         report = delta_to_wire(state, session.last)
         session.last = state
-        now = self._clock()
+        now = time.monotonic()
         self._schedule.sent(now, state.failing, self._core.statuses.recheck_at)
         self._outcomes.sent(len(outcomes), now)
         if self._catalogue_version != self._core.catalogue_version:  # it changed while it was encoded
@@ -313,7 +294,7 @@ class ReportLink[Up, Down]:
 
     async def _reply(self, session: _Session[Up, Down], message: Down, reply: Up) -> None:
         """Send a command's result. A load or unload is reported first, so that whoever gets the result finds it in the listings."""
-        changes_models = self._stream.command(message).WhichOneof("action") in ("load_model", "unload_model")
+        changes_models = message.command.WhichOneof("action") in ("load_model", "unload_model")
         if changes_models and self._reporter.epoch == session.epoch and not self._closing.is_set():
             await self._report(session)
         await session.write(reply)
@@ -334,7 +315,7 @@ class ReportLink[Up, Down]:
 
     def _set_connected(self, *, is_connected: bool) -> None:
         if is_connected != self.is_connected:
-            self._changed_at = self._clock()
+            self._changed_at = time.monotonic()
         if is_connected and not self.is_connected:
             log.info(self._connected_event, target=self._peer.target)
             self._last_logged = ""

@@ -9,7 +9,6 @@ from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.agent_tasks import TaskStep
-from roost.worker.core.cache.model_cache import Acquired
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.dispatcher import JobDispatcher
@@ -88,9 +87,13 @@ class JobArrivals:
             self._check_queue(replica, adapter, tenant, now, is_background=is_background)
             deadline = self._deadlines.deadline_for(spec.name, max_tokens, time_left_s, waited_s, now) if time_left_s else None
             if deadline is not None:
-                ahead = slots.position(replica, request.requested_priority or request.priority, now, waited_s, request.tenant)
+                ahead = slots.queue.ahead_of(request.tenant, replica, request.requested_priority or request.priority, now, waited_s)
                 self._deadlines.check_arrival(replica, deadline, ahead, reversed(self._dispatcher.holders.values()), now)
-            acquired = self._acquire(spec, replica, adapter, request.spare_copies, tenant, priority, need, now)
+            # The request's list is untrusted, so it only reorders idle models that are not kept.
+            first_victims = request.spare_copies and cache.evictable_of(request.spare_copies)
+            acquired = self._fetches.acquire(
+                spec, now, first_victims, replica, adapter=adapter, tenant=tenant, priority=priority, need=need
+            )
         except RoostError:
             self._outbox.record_rejection(request.decision_id)
             raise
@@ -144,27 +147,6 @@ class JobArrivals:
         elif slots.is_full and slots.queue.over_share(tenant) is None and not self._starts_at_once(replica, adapter):
             raise slots.queue_full_error(self._queue_space_in_s(now))
 
-    def _acquire(  # noqa: PLR0913, PLR0917
-        self,
-        spec: ModelSpec,
-        replica: Replica,
-        adapter: str,
-        spare_copies: tuple[Replica, ...],
-        tenant: Tenant | None,
-        priority: int,
-        need: CacheNeed,
-        now: float,
-    ) -> Acquired:
-        """Take a lease on a model, or on the download that a request must wait for. Raises ModelTooLarge."""
-        if adapter and self._fetches.must_fetch(adapter):
-            return self._fetches.tiers.join(adapter, now)
-        if self._fetches.must_fetch(spec.name):
-            return self._fetches.join_fetch(spec, now)
-        first_victims = spare_copies and self._cache.evictable_of(spare_copies)  # untrusted: only reorders idle models that are not kept
-        return self._cache.acquire(
-            replica, spec.memory_bytes, now, first_victims, spec.footprint, tenant=tenant, priority=priority, need=need
-        )
-
     def _start_or_queue(self, job: Job, found: CacheResult, waited_s: float, now: float) -> None:
         outbox = self._outbox
         if found is _HIT:
@@ -195,7 +177,7 @@ class JobArrivals:
         model = self._catalogue.resolve_alias(request.model)
         if model in self._catalogue:
             model = self._catalogue.get(model).base or model
-        return self._slots.position(Replica(model), request.requested_priority or request.priority, now, waited_s, request.tenant)
+        return self._slots.queue.ahead_of(request.tenant, Replica(model), request.requested_priority or request.priority, now, waited_s)
 
     def _enable_fair_sharing(self, tenant: Tenant | None) -> Tenant:
         """Turn on fair sharing of model memory between tenants, if it is not on yet.

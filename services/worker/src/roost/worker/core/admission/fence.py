@@ -57,6 +57,3 @@ class Fence[Run]:
 
     def __len__(self) -> int:
         return len(self._generations)
-
-    def __repr__(self) -> str:
-        return f"<Fence {len(self._generations) - len(self._ended)} running, {len(self._ended)} recently finished>"

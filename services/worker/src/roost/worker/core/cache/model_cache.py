@@ -18,7 +18,6 @@ replica. Invariants:
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 
 from roost.cluster.decision import Tenant
 from roost.cluster.errors import ModelInUse, NoCapacity, RoostError
@@ -58,14 +57,6 @@ class Acquired:
 
     lease: Lease
     result: CacheResult
-    effects: tuple[CacheEffect, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Unloaded:
-    """The result of `ModelCache.unload`: the cache entry being closed (None if the model was not in memory) and the actions to run."""
-
-    residency: Residency | None
     effects: tuple[CacheEffect, ...]
 
 
@@ -361,7 +352,7 @@ class ModelCache:
             return ()
         return (self._table.close(resident, is_eviction=False), *self._starter.advance(now))
 
-    def unload(self, replica: Replica, now: float, cause: Cause | None = None) -> Unloaded:
+    def unload(self, replica: Replica, now: float, cause: Cause | None = None) -> tuple[CacheEffect, ...]:
         """Unload an idle model, even if pinned. Raises ModelInUse."""
         holders = [
             residency for residency in (self._table.resident.get(replica), self._table.waiting.get(replica)) if residency is not None
@@ -371,11 +362,11 @@ class ModelCache:
             raise ModelInUse(replica.model, in_use)
         resident = self._table.resident.get(replica)
         if resident is None:
-            return Unloaded(None, ())
+            return ()
         if resident.stage is Stage.CLOSING:
             resident.asleep = None  # if it is going to sleep, it is closed afterwards
-            return Unloaded(resident, ())
-        return Unloaded(resident, (self._table.close(resident, is_eviction=False, cause=cause), *self._starter.advance(now)))
+            return ()
+        return (self._table.close(resident, is_eviction=False, cause=cause), *self._starter.advance(now))
 
     # --- results of effects ---
 

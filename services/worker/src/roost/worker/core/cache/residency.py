@@ -122,6 +122,10 @@ class Residency:
         return () if self.footprint is None else self.footprint.cards
 
     @property
+    def cache_tokens(self) -> int:
+        return 0 if self.option is None else self.option.tokens
+
+    @property
     def has_paged_cache(self) -> bool:
         """Whether the worker has sized a server that manages its own KV cache."""
         return self.option is not None and self.option.is_paged

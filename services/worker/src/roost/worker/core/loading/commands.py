@@ -43,7 +43,6 @@ class LoadCommands:
         self._cache = cache
         self._dispatcher = dispatcher
         self._fetches = fetches
-        self._tiers = fetches.tiers
 
     def preload(
         self,
@@ -78,11 +77,7 @@ class LoadCommands:
         if len(self._dispatcher.preloads) >= MAX_PRELOADS:
             raise NoCapacity(f"{MAX_PRELOADS} load commands are already in progress", PRELOADS_RETRY_S)
         last_use = resident.last_use if (resident := self._cache.get(replica)) else 0
-        acquired = (
-            self._tiers.join(adapter, now)
-            if adapter and self._fetches.must_fetch(adapter)
-            else self._fetches.acquire(spec, now, in_place_of, replica=replica)
-        )
+        acquired = self._fetches.acquire(spec, now, in_place_of, replica, adapter=adapter)
         if restart is not None and acquired.result is CacheResult.HIT:
             acquired.lease.is_use, acquired.lease.residency.last_use = False, last_use  # a restart keeps its place in the eviction order
             self._dispatcher.mark_outdated(acquired.lease.residency, restart)
@@ -91,15 +86,10 @@ class LoadCommands:
         preload = Preload(spec.name, now, acquired.result, acquired.lease, next(self._dispatcher.numbers), is_pinned, adapter)
         self._dispatcher.holders[acquired.lease] = preload
         self._dispatcher.preloads.append(preload)
-        self._dispatcher.apply_cache_effects(acquired.effects)
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, acquired.effects)
         return preload
 
-    def unload(self, name: ModelOrReplica, now: float, cause: Cause | None = None) -> Residency | None:
-        """Like `unload_replicas`, but return only the first cache entry, or None if the model was not in memory."""
-        return next(iter(self.unload_replicas(name, now, cause)), None)
-
-    def unload_replicas(self, name: ModelOrReplica, now: float, cause: Cause | None = None) -> list[Residency]:
+    def unload(self, name: ModelOrReplica, now: float, cause: Cause | None = None) -> list[Residency]:
         """Start unloading an idle model, even if pinned: all its replicas, or the one that is named. Return their entries.
 
         If one is loading only because of load commands, cancel the load and reject them. Raises UnknownModel, ModelInUse.
@@ -117,9 +107,8 @@ class LoadCommands:
         self._fetches.stop_fetch(name)
         closing = []
         for replica in replicas:
-            unloaded = self._cache.unload(replica, now, cause)
-            self._dispatcher.apply_cache_effects(unloaded.effects)
-            closing.append(unloaded.residency)
+            closing.append(self._cache.get(replica))
+            self._dispatcher.apply_cache_effects(self._cache.unload(replica, now, cause))
         self._dispatcher.advance(now)
         return [each for each in closing if each is not None]
 
@@ -195,8 +184,7 @@ class LoadCommands:
         model, number = as_replica(name)
         model = self._catalogue.resolve_alias(model)
         self._fetches.stop_fetch(model)
-        self._dispatcher.apply_cache_effects(self._cache.stop_load(Replica(model, number), now))
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, self._cache.stop_load(Replica(model, number), now))
 
     def unpin(self, name: str, now: float) -> bool:
         """Make a model evictable, even if an unfinished load asked to pin it. Return False if it was not pinned. Raises UnknownModel."""

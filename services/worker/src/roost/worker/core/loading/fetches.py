@@ -12,6 +12,7 @@ from roost.worker.core.cache.residency import Residency, StopFetch
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order
 from roost.worker.core.jobs import Job
 from roost.worker.core.loading.lifecycle import ModelLifecycle
+from roost.worker.core.memory.options import NO_NEED, CacheNeed
 from roost.worker.core.outbox import CoreOutbox
 from roost.worker.core.replicas import replica_for
 from roost.worker.core.tiers import ModelFiles, Tiers
@@ -64,24 +65,27 @@ class ModelFetches:
         """Return whether a request for the model would start a download beside another. Background work may not, as few run at once."""
         return bool(self.tiers.fetches) and name not in self.tiers.fetches and self.must_fetch(name)
 
-    def acquire(
+    def acquire(  # noqa: PLR0913
         self,
         spec: ModelSpec,
         now: float,
         in_place_of: tuple[Replica, ...],
         replica: Replica,
+        *,
+        adapter: str = "",
         tenant: Tenant | None = None,
         priority: int = 0,
+        need: CacheNeed = NO_NEED,
     ) -> Acquired:
-        """Take a lease on the model's download if it needs one, else on its cache entry. Raises ModelTooLarge, NoCapacity."""
+        """Take a lease on the download that an adapter or its model needs, else on its cache entry. Raises ModelTooLarge, NoCapacity."""
+        if adapter and self.must_fetch(adapter):
+            return self.tiers.join(adapter, now)
         if self.must_fetch(spec.name):
-            return self.join_fetch(spec, now)
-        return self._cache.acquire(replica, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant, priority=priority)
-
-    def join_fetch(self, spec: ModelSpec, now: float) -> Acquired:
-        """Take a lease on the model's download, starting it if needed. Raises ModelTooLarge, NoCapacity."""
-        self._cache.check_capacity(Replica(spec.name), Holding(spec.memory_bytes, spec.footprint))
-        return self.tiers.join(spec.name, now)
+            self._cache.check_capacity(Replica(spec.name), Holding(spec.memory_bytes, spec.footprint))
+            return self.tiers.join(spec.name, now)
+        return self._cache.acquire(
+            replica, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant, priority=priority, need=need
+        )
 
     def stop_fetch(self, name: str) -> None:
         """Cancel the model's download if nothing waits for it."""
@@ -95,7 +99,7 @@ class ModelFetches:
             try:
                 spec = self._catalogue.get(holder.model)
                 replica = replica_for(self._cache, spec)
-                acquired = self.acquire(spec, now, (), replica, holder.lease.tenant, holder.lease.priority)
+                acquired = self.acquire(spec, now, (), replica, tenant=holder.lease.tenant, priority=holder.lease.priority)
             except RoostError as error:
                 self._dispatcher.reject(holder, error)
             else:

@@ -71,8 +71,7 @@ class ModelLifecycle:
         self._failures.load_failed(self._failure_key(residency), error)
         if self._cache.has_replicas:
             self._dispatcher.move_to_siblings(residency, now)
-        self._dispatcher.apply_cache_effects(self._cache.load_failed(residency, error, now))
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, self._cache.load_failed(residency, error, now))
 
     def _failure_key(self, residency: Residency) -> ModelOrReplica:
         """Return the name under which a replica's failure counts. A model that still has a working replica is not failing."""
@@ -86,23 +85,20 @@ class ModelLifecycle:
         effects = self._cache.lost(residency, now, cause)
         if effects and cause is not None and cause.reason == "crashed" and self._cache.has_serving_sibling(residency):
             self._failures.load_failed(further_replicas(residency.model), ModelLoadFailed(residency.model, f"it crashed: {cause.detail}"))
-        self._dispatcher.apply_cache_effects(effects)
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, effects)
         return bool(effects)
 
     def closed(self, residency: Residency, now: float) -> None:
         """Record that a model has finished unloading, and start the loads that were waiting for its memory."""
         self._count_eviction(residency, now)
         self._cache_lost(residency.replica)
-        self._dispatcher.apply_cache_effects(self._cache.closed(residency, now))
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, self._cache.closed(residency, now))
 
     def slept(self, residency: Residency, holding: Holding, now: float) -> None:
         """Record that a model has entered sleep mode, with its weights in host RAM. `holding` is the memory that it still uses."""
         self._count_eviction(residency, now)
         self._cache_lost(residency.replica)
-        self._dispatcher.apply_cache_effects(self._cache.slept(residency, holding, now))
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, self._cache.slept(residency, holding, now))
 
     def _count_eviction(self, residency: Residency, now: float) -> None:
         if residency.is_evicted and residency.has_memory:
@@ -117,8 +113,7 @@ class ModelLifecycle:
 
     def allow_eviction(self, residency: Residency, now: float) -> None:
         """Let a model whose unload failed be evicted again."""
-        self._dispatcher.apply_cache_effects(self._cache.allow_eviction(residency, now))
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, self._cache.allow_eviction(residency, now))
 
     def restart_when_free(self, residency: Residency, now: float, cause: Cause) -> None:
         """Start no more requests on a model's server, and restart it for the queued ones once the running ones have ended."""
@@ -127,23 +122,19 @@ class ModelLifecycle:
 
     def resize(self, replica: Replica, holding: Holding, now: float, *, is_for_next: bool = False) -> None:
         """Change how much memory is reserved for a model, and evict models if the worker's memory limit is then exceeded."""
-        self._dispatcher.apply_cache_effects(self._cache.resize(replica, holding, now, is_for_next=is_for_next))
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, self._cache.resize(replica, holding, now, is_for_next=is_for_next))
 
     def requeue(self, residency: Residency, holding: Holding, now: float, *, is_retry: bool) -> None:
         """Retry a model load whose memory estimate was wrong, ahead of other waiting loads. `holding` is the corrected estimate."""
-        self._dispatcher.apply_cache_effects(self._cache.requeue(residency, holding, now, is_retry=is_retry))
-        self._dispatcher.advance(now)
+        self._dispatcher.advance(now, self._cache.requeue(residency, holding, now, is_retry=is_retry))
 
     def review_memory(self, now: float) -> None:
         """Start the loads that now fit, and evict the models that must give way, after other workers' claims on the RAM have changed."""
         effects = self._cache.advance_loads(now)
         if effects or self._cache.has_changes:
-            self._dispatcher.apply_cache_effects(effects)
-            self._dispatcher.advance(now)
+            self._dispatcher.advance(now, effects)
 
     def set_pools(self, pools: tuple[MemoryPool, ...], now: float) -> None:
         """Update the memory available to models in host RAM and on each GPU. A GPU's share changes with what other programs use."""
         if (effects := self._cache.set_pools(pools, now)) is not None:
-            self._dispatcher.apply_cache_effects(effects)
-            self._dispatcher.advance(now)
+            self._dispatcher.advance(now, effects)

@@ -136,7 +136,7 @@ class CacheGrowth:
         for need in needs:
             choice = self._sizer.for_start(replica, options, need, now)
             tokens = choice.option.tokens
-            if choice.evicts or choice.shrunk or tokens < min(need.required, options.sizes.most) or tokens <= _tokens_of(old):
+            if choice.evicts or choice.shrunk or tokens < min(need.required, options.sizes.most) or tokens <= old.cache_tokens:
                 continue
             try:
                 self._dispatcher.load_unasked(replica, choice.option.holding, need, _cause(old), now)
@@ -156,17 +156,13 @@ class CacheGrowth:
                 del self._replacements[model]
 
 
-def _tokens_of(residency: Residency) -> int:
-    return 0 if residency.option is None else residency.option.tokens
-
-
 def _needs(residency: Residency, tokens: int) -> list[CacheNeed]:
     """Return the needs to try in turn: a whole step, and else the least that helps."""
-    present = _tokens_of(residency)
+    present = residency.cache_tokens
     step = max(tokens, GROWTH_FACTOR * present)
     ample = GROWTH_FACTOR * step
     return [CacheNeed(step, step, ample), CacheNeed(max(tokens, present + STEP_TOKENS), ample=ample)]
 
 
 def _cause(old: Residency) -> Cause:
-    return Cause("restarted", f"its requests needed more than its KV cache of {_tokens_of(old)} tokens")
+    return Cause("restarted", f"its requests needed more than its KV cache of {old.cache_tokens} tokens")

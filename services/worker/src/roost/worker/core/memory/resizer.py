@@ -78,7 +78,7 @@ class ModelResizer:
     def grow(self, job: Job, need: CacheNeed, now: float, cause: Cause | None = None) -> bool:
         """Get a running job a larger cache. Return whether that is possible; the job is then back in the queue."""
         residency = job.lease.residency
-        tokens = _tokens_of(residency)
+        tokens = residency.cache_tokens
         need = need.merged(CacheNeed(ample=2 * tokens, spare=job.lease.need.spare))
         growth = self._growth_for(job, need, now)
         if growth is _Growth.NEVER:
@@ -135,7 +135,7 @@ class ModelResizer:
         if options is None or residency.is_growing or residency.stage is not Stage.READY:  # it waits for a restart, not for memory
             return False
         tokens = tokens or self._waits.awaited_tokens(job.replica)
-        wanted = min(max(tokens, _tokens_of(residency) + 1), options.sizes.most)
+        wanted = min(max(tokens, residency.cache_tokens + 1), options.sizes.most)
         choice = self._sizer.for_restart(job.replica, options, CacheNeed(likely=wanted), now)
         return choice.option.tokens < wanted or bool(choice.shrunk)
 
@@ -210,7 +210,7 @@ class ModelResizer:
 
     def record_cut(self, job: Job) -> None:
         """Record that the context has ended a response which cannot be continued, so that the model's next request gets a longer one."""
-        self._sizer.demand[job.replica].outgrown_tokens = _tokens_of(job.lease.residency)
+        self._sizer.demand[job.replica].outgrown_tokens = job.lease.residency.cache_tokens
 
     def record_use(self, job: Job, tokens: int, now: float) -> None:
         """Record the length of a finished request."""
@@ -224,7 +224,7 @@ class ModelResizer:
         if options is None or job.is_background:
             return
         demand = self._sizer.demand[job.replica]
-        demand.record(min(tokens, _tokens_of(residency)), now)
+        demand.record(min(tokens, residency.cache_tokens), now)
         if job.lease.need.spare:
             demand.record_agent(job.lease.need, now - (job.granted_at or now), now)
 
@@ -233,7 +233,7 @@ class ModelResizer:
         options = self._sizer.options_of(job.replica)
         if options is None:
             return _Growth.NEVER
-        tokens = max(_tokens_of(residency), options.sizes.least)
+        tokens = max(residency.cache_tokens, options.sizes.least)
         wanted = min(max(need.required, need.likely), options.sizes.most)
         is_more_urgent = need.required > tokens and not job.was_growth_required
         if wanted <= tokens or (job.outgrown_tokens >= tokens and not is_more_urgent):  # its last restart has gained nothing
@@ -309,15 +309,14 @@ class ModelResizer:
         is_idle = residency.stage in (Stage.READY, Stage.ASLEEP) and not residency.is_in_use and not residency.is_fixed
         if not is_idle or any(holder.replica == residency.replica for holder in self._dispatcher.holders.values()):
             return False
-        unloaded = self._cache.unload(residency.replica, now, Cause("low_memory", "another program has filled its GPU"))
-        self._dispatcher.apply_cache_effects(unloaded.effects)
-        self._dispatcher.advance(now)
+        effects = self._cache.unload(residency.replica, now, Cause("low_memory", "another program has filled its GPU"))
+        self._dispatcher.advance(now, effects)
         return True
 
     def _may_gain(self, residency: Residency, now: float) -> bool:
         """Return whether a restart looks useful, at the cost of one option. `_improve` has the last word."""
         running = residency.option
-        is_crowded = self._is_crowded(residency.replica) or self._tokens_for_two_agents(residency, now) > _tokens_of(residency)
+        is_crowded = self._is_crowded(residency.replica) or self._tokens_for_two_agents(residency, now) > residency.cache_tokens
         if running is None or running.is_paged or not (running.offloaded_bytes or running.is_on_cpu or is_crowded):
             return False
         options = self._sizer.options_of(residency.replica)
@@ -377,14 +376,10 @@ class ModelResizer:
             demand.outgrown_tokens = demand.peer_tokens = 0
         if residency.has_paged_cache and (residency.is_restart or residency.load_cause is not None):
             for replica in (residency.replica, Replica(residency.model)):
-                self._sizer.demand[replica].sized_tokens = _tokens_of(residency)
+                self._sizer.demand[replica].sized_tokens = residency.cache_tokens
         move = self._last_move.get(residency.replica)
         if move is not None and move[0] != residency.option:
             del self._last_move[residency.replica]
-
-
-def _tokens_of(residency: Residency) -> int:
-    return 0 if residency.option is None else residency.option.tokens
 
 
 def _leaves_gpus(option: RunOption, running: RunOption | None) -> bool:

@@ -1,6 +1,7 @@
 """Order the requests that are back in the queue because their model's KV cache cannot hold them yet."""
 
 from collections.abc import Container
+from functools import reduce
 from typing import NamedTuple
 
 from roost.cluster.replica import Replica
@@ -66,11 +67,8 @@ class CacheWaits:
 
     def need_of_agents(self, job: Job) -> CacheNeed:
         """Return the cache for which agents wait on a job's replica."""
-        need = NO_NEED
-        for other, wait in self.agents.items():
-            if other.replica == job.replica:
-                need = need.merged(wait.need)
-        return need
+        needs = [wait.need for other, wait in self.agents.items() if other.replica == job.replica]
+        return reduce(CacheNeed.merged, needs, NO_NEED)
 
     def running_among(self, numbers: Container[int]) -> frozenset[Job]:
         return frozenset(job for job in self._running if job.number in numbers)

@@ -86,9 +86,6 @@ class ModelFailures:
         self.snapshot = MappingProxyType(after) if after else NOTHING_FAILS
         self.has_changed = True
 
-    def __repr__(self) -> str:
-        return f"<ModelFailures of {', '.join(map(str, self.snapshot)) or 'nothing'}>"
-
 
 def _why(error: RoostError) -> str:
     """Return the error's cause without the model name, truncated to fit in the worker's state report to schedulers."""

@@ -113,7 +113,7 @@ class ReportBuilder:
             budget.used_bytes,
             slots.slots,
             busy,
-            slots.depth_by_priority(),
+            slots.queue.depth_by_priority(),
             timings,
             core.is_draining,
             _BUSY_SLOTS if gpu is None else _NVML,
@@ -152,9 +152,9 @@ class ReportBuilder:
 
     def _counters(self) -> CacheCounters:
         core = self._core
-        counted = core.outcomes.all_lookups + core.loads + core.evictions
+        counted = core.outcomes.all_lookups + core.lifecycle.loads + core.lifecycle.evictions
         if counted != self._counted:
             lookups = core.outcomes.lookups
             hits, cold_starts, joins = lookups.get(_HIT, 0), lookups.get(_COLD_START, 0), lookups.get(_JOIN, 0)
-            self._counted, self._counts = counted, CacheCounters(hits, cold_starts, joins, core.loads, core.evictions)
+            self._counted, self._counts = counted, CacheCounters(hits, cold_starts, joins, core.lifecycle.loads, core.lifecycle.evictions)
         return self._counts

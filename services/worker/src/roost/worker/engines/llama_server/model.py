@@ -284,9 +284,6 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
         if self._upstream is not None:
             self._upstream.abort()
 
-    def __repr__(self) -> str:
-        return f"<LlamaServerModel {self._process}>"
-
 
 def _with_advice(spec: ModelSpec, why: str) -> str:
     """Return llama.cpp's reason for a failed load with the setting or the step that it lacks, or "" if there is nothing to add."""

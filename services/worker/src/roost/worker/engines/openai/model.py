@@ -135,6 +135,3 @@ class OpenAIModel:
     async def close(self) -> None:
         self.abort()
         await self._client.aclose()
-
-    def __repr__(self) -> str:
-        return f"<OpenAIModel {self._spec.name} at {self._upstream.server}{'' if self.is_open else ', closed'}>"

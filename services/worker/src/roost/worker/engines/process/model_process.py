@@ -171,14 +171,3 @@ class ModelProcess:
         if not self._is_closed and not self._lost.done():
             self._lost.set_result(why)
         self._client.fail_pending()
-
-    def __repr__(self) -> str:
-        if self._lost.done():
-            state = "lost"
-        elif self._is_closed:
-            state = "closed"
-        elif self.is_ready:
-            state = "ready"
-        else:
-            state = "loading"
-        return f"<ModelProcess {self._spec.name} {state}, pid {self.pid}>"

@@ -29,6 +29,3 @@ class StallDetector:
         self._stalled_checks = self._stalled_checks + 1 if seen is not None and seen == self._seen else 0
         self._seen = seen
         return self._stalled_checks * CHECK_S
-
-    def __repr__(self) -> str:
-        return f"<StallDetector {self._stalled_checks} checks>"

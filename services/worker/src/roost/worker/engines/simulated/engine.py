@@ -160,9 +160,6 @@ class SimulatedModel:
     async def close(self) -> None:
         self._cancel_scope.cancel()
 
-    def __repr__(self) -> str:
-        return f"<SimulatedModel {self._spec.name}, {self._running}/{self.max_parallel} running{'' if self.is_open else ', closed'}>"
-
 
 class SimulatedEngine:
     """A fake engine whose model loads take size / bandwidth x `time_scale` seconds. A scale of 0.01 is 100 times faster than real time."""

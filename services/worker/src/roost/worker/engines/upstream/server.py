@@ -136,6 +136,3 @@ class TtftLimit:
     def token_gap_limit_s(ttft_s: float) -> float:
         """Return the stall timeout between tokens. It scales with the response's TTFT, since no token takes more work than the first."""
         return max(SILENCE_S, TTFT_MULTIPLE * ttft_s)
-
-    def __repr__(self) -> str:
-        return f"<TtftLimit {self._character_s * OVERHEAD_CHARACTERS:.3f} s for a short prompt>"

@@ -187,6 +187,3 @@ class ServerWatch:
                 return True
         except TimeoutError, aiohttp.ClientError:
             return False
-
-    def __repr__(self) -> str:
-        return f"<ServerWatch over {self._server}{': lost' if self._lost.done() else ''}>"

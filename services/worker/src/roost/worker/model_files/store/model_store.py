@@ -35,6 +35,7 @@ from roost.worker.model_files.store.validation import FileValidator, file_error
 from roost.worker.weights_sample import sample_digest
 
 MAX_HASHED_BYTES: Final = 300_000_000  # of a file whose load waits for its checksum; that takes about 1 s
+_LOG: Final = logging.getLogger(__name__)
 _PART_NUMBER: Final = re.compile(r"-\d{5}-of-\d{5}$")
 
 
@@ -66,11 +67,11 @@ class ModelStore:
         environment = os.environ if environment is None else environment
         self._installer = FileInstaller(catalogue, models_dir, self._space, self._validator, self._packages, environment)
 
-    async def file_of(self, spec: ModelSpec) -> Path:
+    async def file_of(self, spec: ModelSpec, report: Report = _LOG.info) -> Path:
         """Return the model's file, preparing it first if needed. Raises ModelLoadFailed. Cancellation stops the preparation."""
         cancelled = threading.Event()
         try:
-            return await asyncio.to_thread(self.prepare, spec, _log, cancelled)
+            return await asyncio.to_thread(self.prepare, spec, report, cancelled)
         finally:
             cancelled.set()
 
@@ -256,7 +257,3 @@ def prepare_models(
 def _spec_for_source(source: str) -> ModelSpec:
     """Build a catalogue entry for a download source, named after its file. Raises InvalidField."""
     return ModelSpec(_PART_NUMBER.sub("", file_name(source).removesuffix(".gguf")), LLAMA_SERVER, source)
-
-
-def _log(message: str) -> None:
-    logging.getLogger(__name__).info(message)
