@@ -11,9 +11,10 @@ from roost.cli.local.cluster import start
 from roost.cli.local.process_specs import cluster_processes
 from roost.cli.local.processes import local_processes
 from roost.gateway.text_client import TextClient
-from roost.lab.chaos.cluster import HOST, ChaosSetup, prepare_cluster
+from roost.lab.chaos.cluster import ChaosSetup, prepare_cluster
 from roost.lab.chaos.core.scenario import ChaosScenario
 from roost.lab.chaos.faults import FaultTarget
+from roost.lab.chaos.network import HOST
 from roost.scheduler.registry import DEFAULT_POLICY
 
 MODES: Final = ("central", "gossip", "hybrid")

@@ -76,7 +76,7 @@ class World:
 
     @property
     def waiting(self) -> int:
-        return len(self.shell.decider.dispatcher)
+        return self.shell.decider.dispatcher.count
 
 
 async def test_the_highest_priority_is_assigned_first() -> None:

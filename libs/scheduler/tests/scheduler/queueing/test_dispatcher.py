@@ -77,7 +77,7 @@ def test_requests_that_no_worker_can_start_soon_queue_and_are_bound_when_slots_f
     assert sum(bound) == 5, "two run, two would start within 0.1 s, and one more if two responses are short"
     idle = holding("w", "llama-7b", slots=2, sequence=2, outcomes=harness.outcomes("w"))
     assert harness.report(idle, 0.3) == ["r5", "r6", "r7", "r8", "r9"]
-    assert len(harness.dispatcher) == 2
+    assert harness.dispatcher.count == 2
 
 
 @pytest.mark.parametrize(("waiting", "are_bound"), [(2, 1), (50, 3)], ids=["a better worker may want them", "there are enough for all"])
@@ -132,7 +132,7 @@ def test_queued_requests_are_bound_by_priority_and_then_by_arrival(priorities: l
     for number in range(1, 100):
         bound += harness.report(holding("w", "llama-7b", slots=1, sequence=1 + number, outcomes=harness.outcomes("w")), 0.001 * number)
     assert [name for name in bound if name != "fills"] == sorted(waiting, key=lambda name: -int(name[0]))
-    assert len(harness.dispatcher) == 0
+    assert harness.dispatcher.count == 0
 
 
 def test_the_lowest_priority_is_bound_within_the_aging_bound_though_the_highest_keeps_coming() -> None:
@@ -233,7 +233,7 @@ def test_requests_for_an_absent_model_share_one_load() -> None:
         harness.submit(f"r{number}")
     assert set(harness.workers()) == {harness.decided[0][1].worker_id}  # type: ignore[union-attr]
     [loading] = harness.workers()
-    assert len(harness.dispatcher) == 0, "the queue of a load under way is bound to it, however few slots there are"
+    assert harness.dispatcher.count == 0, "the queue of a load under way is bound to it, however few slots there are"
     harness.report(
         worker(loading, "llama-7b", timings=MEASURED, slots=2, sequence=2, outcomes=harness.outcomes(loading, CacheResult.JOIN)), 2.0
     )
@@ -248,24 +248,24 @@ def test_many_absent_models_load_into_free_memory_without_rejections() -> None:
     for number in range(30):
         harness.submit(f"r{number}", ("llama-7b", "phi-2")[number % 2])
     loads = {(decision.worker_id, request_id) for request_id, decision in harness.decided if isinstance(decision, Decision)}
-    assert len(loads) + len(harness.dispatcher) == 30
+    assert len(loads) + harness.dispatcher.count == 30
     cold = [decision for _, decision in harness.decided if isinstance(decision, Decision) and decision.action is Action.COLD_START]
     assert len({decision.worker_id for decision in cold}) <= 2
 
 
 def test_a_full_dispatcher_rejects_requests() -> None:
     harness = Harness(holding("w", "llama-7b", slots=1), capacity=3)
-    while len(harness.dispatcher) < 3:
+    while harness.dispatcher.count < 3:
         harness.submit("r")
     with pytest.raises(NoCapacity):
         harness.submit("r")
-    assert len(harness.dispatcher) == 3
+    assert harness.dispatcher.count == 3
 
 
 def test_the_queue_limit_grows_with_the_slot_count() -> None:
     harness = Harness(holding("w", "llama-7b", slots=2), capacity=3)
     harness.dispatcher = Dispatcher(harness.case.placer, capacity=3, per_slot=5)
-    while len(harness.dispatcher) < 10:
+    while harness.dispatcher.count < 10:
         harness.submit("r")
     with pytest.raises(NoCapacity):
         harness.submit("r")
@@ -304,7 +304,7 @@ def test_a_cancelled_request_is_forgotten() -> None:
     assert harness.dispatcher.remove(ticket)
     assert not harness.dispatcher.remove(ticket)
     assert harness.bind(100.0) == []
-    assert len(harness.dispatcher) == 0
+    assert harness.dispatcher.count == 0
 
 
 steps = st.lists(
@@ -343,8 +343,8 @@ def test_no_request_is_lost_bound_twice_or_starved(program: list[tuple[str, obje
     names = [request_id for request_id, _ in harness.decided]
     assert len(names) == len(set(names))
     assert not gone & set(names)
-    assert len(names) + len(gone) + len(harness.dispatcher) + rejected == submitted
-    assert len(harness.dispatcher) <= 20
+    assert len(names) + len(gone) + harness.dispatcher.count + rejected == submitted
+    assert harness.dispatcher.count <= 20
 
 
 @pytest.mark.parametrize(("model", "depth", "is_sent"), [("phi-2", 130, True), ("llama-7b", 130, False), ("phi-2", 250, False)])

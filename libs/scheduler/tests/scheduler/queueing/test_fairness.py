@@ -152,13 +152,13 @@ def test_a_tenants_queued_requests_are_limited() -> None:
 
 def test_a_tenant_that_fills_the_queue_locks_no_other_tenant_out() -> None:
     harness = Harness(capacity=10)
-    waiting = len(harness.dispatcher)
+    waiting = harness.dispatcher.count
     for _ in range(10 - waiting):
         harness.submit(RESEARCH)
     with pytest.raises(NoCapacity):
         harness.submit(RESEARCH)
     harness.submit(SHOP)
-    assert len(harness.dispatcher) == 11
+    assert harness.dispatcher.count == 11
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ def test_a_replay_of_any_history_decides_the_same(policy: str, seed: int, file_e
 def test_requests_queued_at_shutdown_get_the_same_result_in_a_replay(policy: str) -> None:
     history = History(policy, 111)  # where a request soon queues, whatever the policy
     history.run_steps(20)
-    while not len(history.decider.dispatcher):
+    while not history.decider.dispatcher.count:
         history.run_steps(1)
     history.stop()
     result = verify(entries_of(history.files[0]), random.Random)

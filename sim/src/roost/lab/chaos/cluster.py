@@ -26,11 +26,10 @@ from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
 from roost.cluster.errors import ModelLoadFailed
 from roost.lab.chaos.core.scenario import PROXY, SERVER, ChaosBackend, ChaosScenario, FaultKind
 from roost.lab.chaos.leader_watch import coordinators_of
-from roost.lab.chaos.network import etcd_address_for, run_program
+from roost.lab.chaos.network import HOST, etcd_address_for, run_program
 from roost.scheduler.registry import DEFAULT_POLICY
 from roost.worker.model_files.store.model_store import ModelStore
 
-HOST: Final = "127.0.0.1"
 MODEL: Final = "chaos"
 REAL_MODEL: Final = "gemma-3-270m"  # supplies the weights; clients still request MODEL
 MODELS_DIR: Final = Path("~/.cache/roost/models")

@@ -14,10 +14,10 @@ from roost.cli.local.orphan_guard import signal_group
 from roost.cli.local.process_specs import ProcessSpec
 from roost.cli.local.processes import Child, Processes
 from roost.client.client import RoostClient
-from roost.lab.chaos.cluster import HOST, MODEL, ChaosSetup, apply_file_fault, fill_disk, free_disk
+from roost.lab.chaos.cluster import MODEL, ChaosSetup, apply_file_fault, fill_disk, free_disk
 from roost.lab.chaos.core.scenario import ETCD_LEADER, LEADER, FaultKind, ScheduledFault
 from roost.lab.chaos.leader_watch import coordinators_of, wait_for_etcd_leader, wait_for_leader
-from roost.lab.chaos.network import NetworkFaults, network, run_misbehaving_clients, send_garbage
+from roost.lab.chaos.network import HOST, NetworkFaults, run_misbehaving_clients, send_garbage
 from roost.lab.chaos.stand_ins.behaviour import Behaviour
 
 EXIT_TIMEOUT_S: Final = 45.0  # longer than a worker's 30 s drain timeout
@@ -71,12 +71,15 @@ async def inject_faults(faults: Sequence[ScheduledFault], target: FaultTarget, r
     """
     loop = asyncio.get_running_loop()
     by_name: dict[str, ProcessSpec] = {}
-    async with network() as network_faults:
+    network_faults = NetworkFaults()
+    try:
         for fault in faults:
             await asyncio.sleep(begins + fault.at_s - loop.time())
             if fault.process not in by_name:  # resolve "leader" once, so that later faults hit the same process
                 by_name[fault.process] = await target.process(fault.process)
             await _inject_fault(fault.kind, by_name[fault.process], target, network_faults, rng)
+    finally:
+        await network_faults.heal()
 
 
 async def _inject_fault(kind: FaultKind, spec: ProcessSpec, target: FaultTarget, network_faults: NetworkFaults, rng: random.Random) -> None:

@@ -14,8 +14,8 @@ from roost.client.client import RoostClient
 from roost.cluster.errors import RoostError
 from roost.infra.health_call import check_health
 from roost.infra.http.client import HttpClient
+from roost.lab.chaos.network import HOST
 
-HOST: Final = "127.0.0.1"
 SCHEDULER: Final = "roost.v1.Scheduler"  # health service that only the leader reports as serving
 POLL_INTERVAL_S: Final = 0.05
 PROBE_TIMEOUT_S: Final = 0.3  # a slower coordinator does not count as leader

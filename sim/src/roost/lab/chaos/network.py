@@ -4,8 +4,7 @@ import asyncio
 import json
 import random
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from typing import Final
 
 import grpc
@@ -67,16 +66,6 @@ class NetworkFaults:
         while self._rules:
             await run_program(_IPTABLES, "--wait", "--delete", *self._rules[-1])
             self._rules.pop()
-
-
-@asynccontextmanager
-async def network() -> AsyncIterator[NetworkFaults]:
-    """Yield a NetworkFaults whose rules are removed on exit."""
-    faults = NetworkFaults()
-    try:
-        yield faults
-    finally:
-        await faults.heal()
 
 
 async def run_program(*command: str) -> None:

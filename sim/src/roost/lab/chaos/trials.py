@@ -16,12 +16,13 @@ from roost.cluster.errors import RoostError
 from roost.gateway.text_client import TextClient
 from roost.infra.http.client import HttpClient
 from roost.lab.chaos.clients import ChaosClients
-from roost.lab.chaos.cluster import HOST, MODEL, MissingPrerequisite, prepare_cluster
+from roost.lab.chaos.cluster import MODEL, MissingPrerequisite, prepare_cluster
 from roost.lab.chaos.core.report import ScenarioResult, Trial
 from roost.lab.chaos.core.scenario import ChaosBackend, ChaosScenario, schedule
 from roost.lab.chaos.faults import START_TIMEOUT_S, FaultTarget, inject_faults
 from roost.lab.chaos.http_client import CompletionsClient
 from roost.lab.chaos.leader_watch import LeaderWatch, coordinators_of, send_noop_commands, stale_commands
+from roost.lab.chaos.network import HOST
 
 QUIET_S: Final = 1.0  # load before the first fault
 PEAK_S: Final = 5.0  # load at full capacity before an overload, to measure peak throughput

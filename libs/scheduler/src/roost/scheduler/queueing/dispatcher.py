@@ -229,9 +229,6 @@ class Dispatcher:
         queue = self._queues.get((ticket.request.model, ticket.request.excluded))
         return queue is not None and ticket in queue.tickets
 
-    def __len__(self) -> int:
-        return self.count
-
     def snapshot(self) -> tuple[ModelQueueSnapshot, ...]:
         """Return each queue's requests and retry state, for `restore`."""
         return tuple(

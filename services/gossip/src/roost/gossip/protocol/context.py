@@ -61,8 +61,6 @@ class Outbox:
 
         Each update is retransmitted `rumour_limit` times. Sends to the unresponsive addresses in `silent` do not count towards that limit.
         """
-        if not self._waiting:
-            return []
         waiting, self._waiting, self._count = self._waiting, {}, 0
         batches: list[FrameBatch] = []
         has_rumours = len(self._rumours) > 0

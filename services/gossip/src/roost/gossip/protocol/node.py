@@ -194,8 +194,6 @@ class Node[D]:
 
     def stream_requests(self, now: float) -> list[StreamRequest[D]]:
         """Return the requests to send over new TCP connections now."""
-        if not self._streams.has_unsent:
-            return []
         return [
             StreamRequest(
                 pending.request,

@@ -58,10 +58,6 @@ class Streams:
         self._waiting[exchange.request] = exchange
         self._timers.set(("stream", exchange.request), now + exchange.timeout_s + _GRACE_S)
 
-    @property
-    def has_unsent(self) -> bool:
-        return bool(self._unsent)
-
     def drain(self) -> list[PendingExchange]:
         unsent, self._unsent = self._unsent, []
         return unsent

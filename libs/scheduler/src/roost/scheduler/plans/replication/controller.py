@@ -49,11 +49,7 @@ class ExtraReplicas:
         self._tuning = context.fleet.tuning
         self._fleet, self._eviction = context.fleet, context.eviction
         self._prospects = context.costs.prospects
-        self._surplus = SurplusMemory(context.fleet, context.eviction)
-
-    def invalidate(self) -> None:
-        """Discard the cached count of spare memory. Call it after ordering a replica."""
-        self._surplus.invalidate()
+        self.surplus = SurplusMemory(context.fleet, context.eviction)
 
     def lacks_headroom(self, model: str, now: float) -> bool:
         """Return whether the workers that serve the model are nearly out of request slots."""
@@ -67,7 +63,7 @@ class ExtraReplicas:
     def is_burst(self, model: str, chosen: Candidate, backlog: int, now: float) -> bool:
         """Return whether a burst of requests justifies a second replica while worker `chosen` is still loading the first."""
         is_first = model in chosen.loading and not self._fleet.has_ready(model)
-        return is_first and self._surplus.fits_all_models(chosen) and self.is_short_of_slots(model, backlog, now)
+        return is_first and self.surplus.fits_all_models(chosen) and self.is_short_of_slots(model, backlog, now)
 
     def is_short_of_slots(self, model: str, backlog: int, now: float) -> bool:
         """Return whether a model with queued requests needs the request slots that another replica would add.
@@ -87,7 +83,7 @@ class ExtraReplicas:
 
     def _queue_growth(self, model: str, first: Candidate, now: float) -> float:
         """Estimate the factor by which a model's queue will grow before its first replica, on worker `first`, finishes loading."""
-        if not self._surplus.fits_all_models(first):
+        if not self.surplus.fits_all_models(first):
             return self._tuning.min_queue_growth
         load_s = self._eviction.estimates.full_load_s(first, model)
         elapsed_s = load_s - first.state.models[model].ready_in_s + first.entry.age_s(now)
@@ -109,7 +105,7 @@ class ExtraReplicas:
             for each in self._fleet.loaders(model)
             if not (each.node_id in request.excluded or each.place == already_chosen or each.host.reserved.loads)
             and (eviction.fits_without_eviction(each, model) or (may_replace and self._may_replace(each, model, rate, replicas)))
-            and self._surplus.allows(each, eviction.estimates.size_bytes(each, model), now)
+            and self.surplus.allows(each, eviction.estimates.size_bytes(each, model), now)
         ]
         return min(targets, key=lambda each: self._rank(each, request), default=None)
 
@@ -232,7 +228,7 @@ class ReplicaController(Plan):
         if load is None or not self._rules.apply("work-replica"):
             return None
         self._contention.reset(model, now)
-        self._extra.invalidate()
+        self._extra.surplus.invalidate()
         return load
 
     def _in_free_memory(self, request: PlacementRequest, delay: QueueingDelay, replicas: int, now: float) -> PlannedLoad | None:
@@ -289,5 +285,5 @@ class ReplicaController(Plan):
 
     def _in_surplus_memory(self, target: Candidate, model: str, why: str, now: float) -> PlannedLoad:
         self._delays.reset(model, now)
-        self._extra.invalidate()
+        self._extra.surplus.invalidate()
         return PlannedLoad(target.place, model, why, evicts_no_other=True)
