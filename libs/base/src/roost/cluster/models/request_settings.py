@@ -54,6 +54,7 @@ def names_of(name: str) -> tuple[str, ...]:
     return SYNONYMS.get(name, (name,))
 
 
+@lru_cache(maxsize=1024)
 def _letters(name: str) -> str:
     return name.lower().replace("_", "").replace("-", "").strip()
 

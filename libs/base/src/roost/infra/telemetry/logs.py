@@ -11,6 +11,7 @@ import queue
 import re
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from logging.handlers import QueueListener, WatchedFileHandler
@@ -27,6 +28,10 @@ from roost.infra.process.startup import CannotStart, refuse_to_start
 
 MAX_WAITING_LINES: Final = 10_000  # about 2 MB; a disk or pipe this far behind has stalled
 FLUSH_TIMEOUT_S: Final = 1.0  # how long shutdown waits for the last lines
+# In a long burst, the writer pauses whenever it has caught up: waking it for every line would take the GIL from the event loop.
+BATCH_S: Final = 0.02
+BURST_LINES: Final = 100  # without a pause of BATCH_S
+
 Logger = FilteringBoundLogger
 _AUDIT: Final = "roost.audit"
 _NEEDS_FULL_RENDERER: Final = frozenset({"exc_info", "exception", "stack", "logger", "logger_name"})
@@ -46,6 +51,7 @@ class LogSink(QueueListener):
         self._stderr_fd = stderr_fd
         self._lines: queue.SimpleQueue[str | threading.Event] = queue.SimpleQueue()  # bounded by `write`
         self._is_failing = False
+        self._burst_lines = 0
         self.write_errors = 0
         handler = _RaisingHandler(_unbuffered(io.FileIO(stderr_fd, "w", closefd=False))) if path is None else _PrivateFile(path)
         super().__init__(self._lines, handler)
@@ -64,6 +70,15 @@ class LogSink(QueueListener):
         written = threading.Event()
         self._lines.put(written)
         return written.wait(timeout_s)
+
+    def dequeue(self, block: bool) -> Any:  # noqa: FBT001
+        """Return the next queued item, in the listener's thread."""
+        if self._burst_lines > BURST_LINES and self._lines.empty():
+            time.sleep(BATCH_S)
+        idle_since = time.monotonic()
+        item = self._lines.get(block)
+        self._burst_lines = self._burst_lines + 1 if time.monotonic() - idle_since < BATCH_S else 0
+        return item
 
     def handle(self, record: object) -> None:
         """Write a queued line, in the listener's thread."""

@@ -52,6 +52,8 @@ class OpenRequest:
         except TimeoutError:
             assert self.error is not None  # noqa: S101  # only `interrupt` expires the timeout
             raise self.error from None
+        finally:
+            del self._timeout  # it holds the task, whose context holds this request
 
     def interrupt(self, error: RoostError) -> None:
         """Cancel the request, so that its `OpenRequests.track()` block raises `error`. Calling `interrupt()` again does nothing."""

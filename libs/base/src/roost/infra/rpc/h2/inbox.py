@@ -41,10 +41,9 @@ class Inbox:
         self.handler: Callable[[bytes], Continuation | None] | None = None
         self._reader = reader
         self._limiter = limiter
-        self._stream = stream
+        self._stream: StreamControl | None = stream  # None once closed, so that the call is freed without the garbage collector
         self._grant_window = stream.grant_window
         self._transfer: Transfer | None = None  # set once the window is wide
-        self._is_closed = False
         self._messages: deque[bytes | CompressedMessage] = deque()
         self._unread = 0
         self._unacknowledged = 0
@@ -111,7 +110,7 @@ class Inbox:
     def close(self) -> None:
         """Stop delivering this stream's messages, and release its slot in the limit on concurrent large messages."""
         self.handler = None
-        self._is_closed = True
+        self._stream = None
         self._release_slot()
         if self._transfer is not None:
             self._limiter.buffers.resize(self._transfer, 0)
@@ -133,7 +132,7 @@ class Inbox:
         if self._unacknowledged and may_receive and self._unread <= UNREAD_BYTES:
             unacknowledged, self._unacknowledged = self._unacknowledged, 0
             self._grant_window(unacknowledged)
-        if self._is_closed:
+        if self._stream is None:
             return
         if self._transfer is None and may_receive and self._reader.pending_size >= BULK_BYTES and self._unread <= UNREAD_BYTES:
             self._transfer = Transfer(self._stream.evict)
