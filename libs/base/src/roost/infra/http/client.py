@@ -13,9 +13,10 @@ import socket
 import ssl
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Self, cast
 from urllib.parse import quote, urljoin, urlsplit
 
@@ -190,12 +191,13 @@ class HttpClient:
         socks = proxy if proxy is not None and proxy.scheme in _SOCKS else None
         context = await self._tls_context() if url.scheme == "https" or (proxy is not None and proxy.scheme == "https") else True
         connect_s = min(self.connect_s or timeout_s, timeout_s)
-        timeout = aiohttp.ClientTimeout(connect=_finite(connect_s), sock_read=_finite(timeout_s))
+        timeout = _timeouts(connect_s, timeout_s)
         is_retry = False
         while True:
             _is_reused.set(False)
             try:
-                async with asyncio.timeout(_finite(connect_s + 2 * timeout_s)):  # aiohttp has no limit for sending the body
+                # aiohttp has no limit for sending the body.
+                async with nullcontext() if timeout.sock_read is None else asyncio.timeout(connect_s + 2 * timeout_s):
                     return await self._session(socks, is_fresh=is_retry).request(
                         method,
                         url,
@@ -296,7 +298,8 @@ class _Request(aiohttp.ClientRequest):
     async def send(self, conn: Connection) -> aiohttp.ClientResponse:
         protocol = cast("ResponseHandler", conn.protocol)  # its class depends on the connector
         _is_reused.set("connection_lost" in vars(protocol))
-        vars(protocol).setdefault("connection_lost", partial(_connection_lost, protocol))
+        if not _is_reused.get():
+            vars(protocol)["connection_lost"] = partial(_connection_lost, protocol)
         return await super().send(conn)
 
 
@@ -324,6 +327,11 @@ def _socks_errors(socks: URL | None) -> tuple[type[Exception], ...]:
     if socks is None:  # the library is then not imported, and need not be installed
         return ()
     return aiohttp_socks.ProxyError, aiohttp_socks.ProxyConnectionError, aiohttp_socks.ProxyTimeoutError, EOFError
+
+
+@lru_cache(maxsize=64)
+def _timeouts(connect_s: float, read_s: float) -> aiohttp.ClientTimeout:
+    return aiohttp.ClientTimeout(connect=_finite(connect_s), sock_read=_finite(read_s))
 
 
 def _finite(seconds: float) -> float | None:

@@ -28,7 +28,7 @@ from roost.infra.process.startup import CannotStart, refuse_to_start
 
 MAX_WAITING_LINES: Final = 10_000  # about 2 MB; a disk or pipe this far behind has stalled
 FLUSH_TIMEOUT_S: Final = 1.0  # how long shutdown waits for the last lines
-# In a long burst, the writer pauses whenever it has caught up: waking it for every line would take the GIL from the event loop.
+# In a long burst, writes are BATCH_S apart: waking the thread for every line would take the GIL from the event loop.
 BATCH_S: Final = 0.02
 BURST_LINES: Final = 100  # without a pause of BATCH_S
 
@@ -72,27 +72,31 @@ class LogSink(QueueListener):
         return written.wait(timeout_s)
 
     def dequeue(self, block: bool) -> Any:  # noqa: FBT001
-        """Return the next queued item, in the listener's thread."""
-        if self._burst_lines > BURST_LINES and self._lines.empty():
+        """Return all queued items, in the listener's thread."""
+        if self._burst_lines > BURST_LINES:
             time.sleep(BATCH_S)
         idle_since = time.monotonic()
-        item = self._lines.get(block)
-        self._burst_lines = self._burst_lines + 1 if time.monotonic() - idle_since < BATCH_S else 0
-        return item
+        items = [self._lines.get(block), *(self._lines.get_nowait() for _ in range(self._lines.qsize()))]
+        self._burst_lines = len(items) + (self._burst_lines if time.monotonic() - idle_since < BATCH_S else 0)
+        return items
 
-    def handle(self, record: object) -> None:
-        """Write a queued line, in the listener's thread."""
-        if isinstance(record, threading.Event):
-            record.set()
-            return
+    def handle(self, record: Any) -> None:
+        """Write the lines among the items of `dequeue` as one record, and then end the flushes among them."""
+        if lines := [item for item in record if isinstance(item, str)]:
+            self._emit("\n".join(lines), len(lines))
+        for item in record:
+            if isinstance(item, threading.Event):
+                item.set()
+
+    def _emit(self, text: str, count: int) -> None:
         try:
-            super().handle(logging.makeLogRecord({"msg": record}))
+            super().handle(logging.makeLogRecord({"msg": text}))
         except OSError as error:
-            self.write_errors += 1
+            self.write_errors += count
             if not self._is_failing:
                 self._fall_back(f"log_file: {self._path} cannot be written: {error.strerror}; logging to stderr until it recovers")
             self._is_failing = True
-            self._fall_back(str(record))
+            self._fall_back(text)
         else:
             if self._is_failing:
                 self._fall_back(f"log_file: {self._path} is writable again")
