@@ -13,6 +13,7 @@ from server_worker import worker_with
 from tiny_gguf import TINY_KINDS
 
 from roost.cluster.chat import Chat, ChatMessage
+from roost.cluster.errors import InvalidField
 from roost.cluster.replica import Replica
 from roost.relay.routes import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
@@ -186,3 +187,13 @@ async def test_random_agent_work_gives_the_answers_of_a_fresh_prefill_and_keeps_
                     await running.runtime.unload("m")
         for messages, text in checked if STEPS > 12 else checked[-3:]:
             assert text == (await ask(running, messages, "fresh", cache_prompt=False))[0]
+
+
+@pytest.mark.parametrize("is_chat", [False, True])
+async def test_a_prompt_that_no_tokenizer_could_fit_is_rejected_without_a_load(tmp_path, is_chat):
+    path, text = TINY_KINDS["dense"](tmp_path / "m.gguf", only_words=True), "word " * 40_000
+    request = text_request("m", Chat((ChatMessage("user", text),)) if is_chat else text)
+    async with worker_with(tmp_path, f'[models.m]\nsource = "path:{path}"\nlimits.context_tokens = 512\n', memory="2GB") as running:
+        with pytest.raises(InvalidField, match="context"):
+            await anext(run_on(running.runtime, request))
+        assert running.runtime.core.lifecycle.loads == 0

@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.chat import Chat, text_of_prompt
+from roost.cluster.chat import text_of_prompt
 from roost.cluster.errors import InvalidField, ModelLoadFailed
-from roost.cluster.model_spec import may_have_http_server
+from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.infra.telemetry.logs import get_logger
-from roost.relay.routes import CHAT
+from roost.relay.routes import CHAT, COMPLETIONS
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver
@@ -24,6 +24,7 @@ from roost.worker.hosting.model_host import OTHER_WEIGHTS, ModelHost
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.timeouts import scaled_timeout
 
+MAX_CHARACTERS_PER_TOKEN: Final = 256  # the longest real tokens are runs of spaces
 CHECK_TIMEOUT_S: Final = 30.0  # allows for reading a vocabulary from a slow disk; remote servers have their own timeout
 FAILURE_TTL_S: Final = 0.5  # how long a failure is cached, to absorb bursts; shorter than the scheduler's backoff
 MAX_CACHED_FAILURES: Final = 1024
@@ -46,16 +47,17 @@ class PreflightChecks:
         self._observers.append(observer)
 
     def check_request(self, request: UpstreamBody) -> None:
-        """Check a request for an engine without an HTTP server. Raises as `read_call` does, also if the prompt cannot fit the context."""
-        spec = request.spec
-        if may_have_http_server(spec.engine):
-            return
-        prompt = read_call(request).prompt
-        text, engine = text_of_prompt(prompt), self._engines.get(spec.engine)
-        least = engine.min_tokens(text) if isinstance(engine, CountsTokens) else 0
+        """Raise InvalidField if the prompt cannot fit the context. For an engine without an HTTP server, also raise as `read_call` does."""
+        spec, text, least = request.spec, "", 0
+        if not may_have_http_server(spec.engine):
+            text, engine = text_of_prompt(read_call(request).prompt), self._engines.get(spec.engine)
+            least = engine.min_tokens(text) if isinstance(engine, CountsTokens) else 0
+        elif spec.engine == LLAMA_SERVER and 0 < MAX_CHARACTERS_PER_TOKEN * spec.context_limit <= len(request.http.body):
+            text = _last_text(request)  # other servers may cut a prompt
+            least = len(text) // MAX_CHARACTERS_PER_TOKEN
         if least >= spec.context_limit > 0:
             raise InvalidField(
-                "messages" if isinstance(prompt, Chat) else "prompt",
+                "messages" if request.route is CHAT else "prompt",
                 f"has {len(text)} characters, {least} tokens or more; the context holds {spec.context_limit}, prompt and completion",
             )
 
@@ -173,3 +175,13 @@ class ModelPreparation:
     def _on_preflight_failure(self, error: ModelLoadFailed) -> None:
         self._core.failures.load_failed(error.name, error)
         self._driver.dispatch()
+
+
+def _last_text(request: UpstreamBody) -> str:
+    """Return a text that the prompt is sure to hold, or "": a plain prompt, or a user's last message, which no template drops."""
+    if request.route is COMPLETIONS:
+        return request.field("prompt", str) or ""
+    match request.field("messages", list) if request.route is CHAT else None:
+        case [*_, {"role": "user", "content": str(text)}]:
+            return text
+    return ""
