@@ -74,7 +74,8 @@ def generate_through_gateway(stack: Stack, model: str) -> str:
 
 def status_inside(stack: Stack, service: str, port: int, path: str) -> int:
     """Return the HTTP status that another container of the stack gets from the gateway, while it claims to call 127.0.0.1."""
-    program = f"import httpx; print(httpx.get('http://gateway:{port}{path}', headers={{'host': '127.0.0.1'}}, timeout=None).status_code)"
+    connect = f"import http.client; connection = http.client.HTTPConnection('gateway:{port}')"
+    program = f"{connect}; connection.request('GET', '{path}', headers={{'host': '127.0.0.1'}}); print(connection.getresponse().status)"
     return int(stack.compose("exec", "-T", service, "python", "-c", program))
 
 

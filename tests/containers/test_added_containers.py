@@ -49,11 +49,13 @@ options = { api_key_env = "PROVIDER_KEY" }
 """
 # Prints the HTTP status of each URL, or 0 if nothing answers.
 FETCH = """
-import httpx, json, sys
+import http.client, json, sys
 def status(url):
+    address, _, path = url.removeprefix("http://").partition("/")
     try:
-        return httpx.get(url, timeout=10, trust_env=False).status_code
-    except httpx.TransportError:
+        (connection := http.client.HTTPConnection(address, timeout=10)).request("GET", f"/{path}")
+        return connection.getresponse().status
+    except OSError:
         return 0
 print(json.dumps([status(url) for url in sys.argv[1:]]))
 """
@@ -171,7 +173,7 @@ def test_a_neighbour_needs_a_key_for_everything(stack: Stack, key: str) -> None:
     assert neighbours_call(stack, "sidecar-1:7846", "/roost.v1.Scheduler/GetClusterState") == "UNAVAILABLE"
     assert set(neighbours_statuses(stack, *METRICS, *CONSOLES, *MONITORS)) <= {0, 401, 403}
     url = f"http://gateway:{stack.port('ROOST_HTTP_PORT')}/v1/models"
-    with_key = f"import httpx; httpx.get('{url}', headers={{'x-api-key': '{key}'}}).raise_for_status()"
+    with_key = f"from urllib.request import Request, urlopen; urlopen(Request('{url}', headers={{'x-api-key': '{key}'}}))"
     assert in_neighbour(stack, "python", "-c", with_key).returncode == 0
 
 
