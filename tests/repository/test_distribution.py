@@ -34,7 +34,6 @@ SERVED_COMPILED = (
     "libs/base/tests/infra/rpc/test_listeners.py",
     "libs/client/tests/test_client.py",
     "services/coordinator/tests/test_scheduling.py",
-    "libs/client/tests/test_deadline_timer.py",
     "services/gossip/tests/service/test_sidecars.py",
     "services/worker/tests/test_servicer.py",
 )
