@@ -98,23 +98,23 @@ def test_a_cluster_is_backed_up_upgraded_and_restored(tmp_path):
         grace = (FIXTURES / RELEASE / "expected/grace.token").read_text().strip()
         trust = ssl.create_default_context(cafile=folder / "authority.pem")
 
-        def post(**fields):
+        def post(key=grace, **fields):
             body = {"model": "small", "prompt": "Once", "max_tokens": 2, **fields}
-            options = {"headers": {"Authorization": f"Bearer {grace}"}, "verify": trust, "timeout": HANG_TIMEOUT_S, "trust_env": False}
+            options = {"headers": {"Authorization": f"Bearer {key}"}, "verify": trust, "timeout": HANG_TIMEOUT_S, "trust_env": False}
             return httpx.stream("POST", f"https://127.0.0.1:{port}/v1/completions", json=body, **options)
 
-        def answers(status):
+        def answers(status, **fields):
             def has_status():
-                with post() as response:
+                with post(**fields) as response:
                     return response.status_code == status
 
             return eventually(has_status)
 
         assert answers(200)
-        first.run("roost api-keys create leaver")
+        leaver = first.run("roost api-keys create leaver").split()[0]
         first.run(BACK_UP)
         first.run(UPGRADE_FIRST)
-        assert answers(200)  # from the old worker
+        assert answers(200, key=leaver, model="mine")  # from the old worker, whose simulated model has to wait for its upgrade
         second.run(UPGRADE_WORKER)
         assert answers(200)
         eventually(lambda: first.run(CHECK).count("current") == 2)

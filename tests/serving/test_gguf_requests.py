@@ -89,6 +89,7 @@ def texts_by_index(found):
         (["a", 'é "b"'], 2, ["a", "a", 'é "b"', 'é "b"']),
         ([264, 265], 1, [" ba be"]),
         ([[264], "x"], 1, [" ba", "x"]),
+        ("x", 5, ["x"] * 5),  # more choices than slots
     ],
 )
 def test_echo_puts_each_prompt_before_its_completions(roost, prompt, n, echoed, stream):
@@ -97,9 +98,7 @@ def test_echo_puts_each_prompt_before_its_completions(roost, prompt, n, echoed, 
     assert with_echo == [start + rest for start, rest in zip(echoed, plain, strict=True)]
 
 
-@pytest.mark.parametrize(
-    ("fields", "param"), [({"logprobs": 0}, "echo"), ({"logprobs": 2}, "echo"), ({"prompt": [10**8]}, "prompt"), ({"n": 5}, "n")]
-)
+@pytest.mark.parametrize(("fields", "param"), [({"logprobs": 0}, "echo"), ({"logprobs": 2}, "echo"), ({"prompt": [10**8]}, "prompt")])
 def test_an_echo_that_llama_cpp_cannot_give_is_refused_by_name(roost, fields, param):
     response = roost.http.post("/v1/completions", json={"model": "fast", "prompt": "a", "max_tokens": 1, "echo": True} | fields)
     assert (response.status_code, response.json()["error"]["param"]) == (400, param)
