@@ -1,6 +1,7 @@
 """A real llama.cpp server runs every call that it has deferred for a busy slot, in whichever order its slots become free."""
 
 import asyncio
+import json
 import os
 import shutil
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -41,7 +42,7 @@ class Server:
     async def occupy(self, number, **fields):
         self.streams[number] = AsyncExitStack()
         body = {"prompt": PROMPT, "id_slot": number, "stream": True, "ignore_eos": True, **fields}
-        await self.streams[number].enter_async_context(self.client.stream("POST", self.url, json=body))
+        await self.streams[number].enter_async_context(await self.client.send("POST", self.url, json_body=body))
 
     async def free(self, number):
         await self.streams.pop(number).aclose()
@@ -56,7 +57,7 @@ class Server:
     async def complete(self, **fields):
         pending = self.calls._watch.begin_request(0)
         try:
-            return (await self.client.post(self.url, json={"prompt": PROMPT, "n_predict": 1, **fields})).json()
+            return json.loads((await self.client.call("POST", self.url, json_body={"prompt": PROMPT, "n_predict": 1, **fields})).body)
         finally:
             self.calls._watch.end_request(pending)
 
