@@ -9,6 +9,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.models.toml_entries import read_model
+from roost.cluster.replica import Replica
 from roost.infra.gguf.header import read_header
 from roost.worker import checksums
 from roost.worker.model_files.store import model_store
@@ -44,10 +45,10 @@ async def test_a_new_date_restarts_no_model_but_new_content_does(tmp_path):
         for seconds in (1, 2):
             os.utime(path, (seconds, seconds))
             os.utime(draft, (seconds, seconds))
-            assert running.runtime.preparation.restart_cause("m") is None
+            assert running.runtime.preparation.restart_cause(Replica("m")) is None
         change_one_tensor(path)
         await running.runtime.preparation.recipes.sample_files("m")
-        assert running.runtime.preparation.restart_cause("m") is not None
+        assert running.runtime.preparation.restart_cause(Replica("m")) is not None
 
 
 def test_a_file_system_that_cannot_find_holes_has_none(tmp_path, monkeypatch):
