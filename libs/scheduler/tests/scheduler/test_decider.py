@@ -117,11 +117,11 @@ def test_every_ticket_is_resolved_or_cancelled_once_and_within_the_maximum_wait(
     history = History(policy, seed)
     history.run_steps(200)
     waiting = history.decider.dispatcher
-    assert len(history._tickets) == len(waiting) <= 9
+    assert len(history._tickets) == waiting.count <= 9
     assert all(ticket in waiting for ticket in history._tickets)
     history.now += 4.0
     history._fire_timer()
-    assert len(waiting) == len(history._tickets) == 0
+    assert waiting.count == len(history._tickets) == 0
     assert history.decider.next_timer() is None
 
 
