@@ -141,7 +141,7 @@ def test_the_error_for_an_unknown_model_says_how_to_list_the_models_from_the_hos
     with pytest.raises(AssertionError) as raised:
         stack.execute("generate", "nothing", "Hi")
     words = re.findall("`docker compose (.+?)`", str(raised.value))[0].split()
-    assert FIRST_MODEL in stack.compose(*words)
+    assert OWN_MODEL in stack.compose(*words)  # beside it, a built-in model is listed only while it is loaded
 
 
 def test_only_the_sign_in_link_manages_the_cluster_in_the_console(stack: Stack) -> None:
