@@ -351,16 +351,15 @@ async def _update_health(server: RpcServer, runtime: Runtime, links: Links) -> N
     """Set gRPC health to NOT_SERVING while the worker drains or no scheduler can route to it."""
     changed = asyncio.Event()
     reported = True
-    is_serving = partial(_is_serving, runtime, links)
 
     def wake_if_changed() -> None:
-        if is_serving() != reported:
+        if runtime.core.is_draining == reported:  # the links are only polled
             changed.set()
 
     runtime.subscribe(wake_if_changed)
     while True:
         changed.clear()
-        if is_serving() != reported:
+        if _is_serving(runtime, links) != reported:
             reported = not reported
             await server.set_serving(reported)
         await wait_at_most(HEALTH_INTERVAL_S, changed.wait())

@@ -1,7 +1,7 @@
 """Limit the total memory used by a process's queued and running requests."""
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Self
 
 from roost.cluster.errors import NoCapacity
 from roost.cluster.sizes import format_size
@@ -42,8 +42,15 @@ class MemoryHold:
     def __init__(self, memory: RequestMemory, taken_bytes: int) -> None:
         self._memory, self._bytes = memory, taken_bytes
 
-    def __enter__(self) -> None:
+    def __enter__(self) -> Self:
         self._memory.bytes += self._bytes
+        return self
+
+    def grow_to(self, taken_bytes: int) -> None:
+        """Count `taken_bytes` from now on, if that is more. Raises NoCapacity if they do not fit."""
+        if (more := taken_bytes - self._bytes) > 0:
+            self._memory.holding(more, own_bytes=self._bytes)
+            self._memory.bytes, self._bytes = self._memory.bytes + more, taken_bytes
 
     def __exit__(self, *_: object) -> None:
         self._memory.bytes -= self._bytes

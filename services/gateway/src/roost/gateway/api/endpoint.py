@@ -5,7 +5,7 @@ If the client disconnects, its request is cancelled. If the client reads slowly,
 
 import asyncio
 import zlib
-from contextlib import ExitStack, aclosing
+from contextlib import aclosing
 from typing import Final
 
 from starlette.types import Receive, Scope, Send
@@ -30,11 +30,10 @@ from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.reporting import early_result_of
 from roost.gateway.translation.idle_events import IdleEvents, idle_events_for
 from roost.gateway.translation.ollama_management import BLOBS_PATH
-from roost.infra.process.request_memory import clear_tracebacks
+from roost.infra.process.request_memory import MemoryHold, clear_tracebacks
 from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import find_route
 
-ACCOUNTING_BYTES: Final = 65_536  # a body's memory is counted in steps of this size
 _NO_BUFFERING: Final = [(b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
 _OLLAMA_INFERENCE: Final = ("/api/chat", "/api/embed", "/api/embeddings", "/api/generate")
 _PLAIN: Final = ("", "identity")
@@ -61,8 +60,8 @@ class HttpEndpoint:
         cancel, runs, result = task.cancel, CallRuns(scope["path"]), ""
         outside = runs_of_call.set(runs)
         try:
-            with ExitStack() as reservations:
-                body = b"" if scope["path"].startswith(BLOBS_PATH) else await self._read_body(scope, receive, reservations)
+            with MemoryHold(self._generations.admission.request_memory, 0) as held:
+                body = b"" if scope["path"].startswith(BLOBS_PATH) else await self._read_body(scope, receive, held)
                 query = scope["query_string"]
                 call = HttpCall(scope["method"], scope["path"], scope["headers"], body, writer.request_id, style.protocol, query=query)
                 callbacks.add(cancel)
@@ -91,12 +90,12 @@ class HttpEndpoint:
             elif result and _is_inference(scope["method"], scope["path"]):
                 self._generations.reporter.record_unrun(style.protocol, result)
 
-    async def _read_body(self, scope: Scope, receive: Receive, reservations: ExitStack) -> bytes:
+    async def _read_body(self, scope: Scope, receive: Receive, held: MemoryHold) -> bytes:
         """Read and decompress the body, charging it to the gateway's memory limit. Raises BodyTooLarge, InvalidField, NoCapacity."""
-        limit, memory = self._max_body_bytes, self._generations.admission.request_memory
+        limit = self._max_body_bytes
         if int(header(scope, b"content-length") or 0) > limit:
             raise BodyTooLarge(limit)
-        parts, size, counted = [], 0, 0
+        parts, size = [], 0
         while True:
             message = await receive()
             if message["type"] == "http.disconnect":
@@ -107,11 +106,9 @@ class HttpEndpoint:
                 raise BodyTooLarge(limit)
             if not message.get("more_body", False):
                 break
-            if size - counted >= ACCOUNTING_BYTES:
-                reservations.enter_context(memory.holding(BODY_COPIES * (size - counted)))
-                counted = size
+            held.grow_to(BODY_COPIES * size)
         body = decompressed(b"".join(parts), header(scope, b"content-encoding"), limit)
-        reservations.enter_context(memory.holding(BODY_COPIES * max(0, len(body) - counted)))
+        held.grow_to(BODY_COPIES * len(body))
         return body
 
 

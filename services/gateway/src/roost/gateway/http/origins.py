@@ -97,14 +97,15 @@ def _implied_origin(scope: Scope) -> str | None:
     URLs. A DNS rebinding attack therefore has neither header, and is recognised by Referer or User-Agent. Sec-Fetch-Mode is no proof of a
     browser, because Node's fetch sends it too.
     """
-    site, referer, host = header(scope, b"sec-fetch-site"), _normalized(header(scope, b"referer")), header(scope, b"host").lower()
-    if site == "none":  # the user entered the URL
+    site = header(scope, b"sec-fetch-site")
+    if site == "none" or (not site and scope["method"] not in ("GET", "HEAD")):  # "none": the user entered the URL
         return None
+    referer, host = _normalized(header(scope, b"referer")), header(scope, b"host").lower()
     if site == "same-origin":
         return referer or f"https://{host}"
     if site:
         return referer or "null"
-    if scope["method"] not in ("GET", "HEAD") or _is_address(host):
+    if _is_address(host):
         return None
     if "Gecko" in header(scope, b"user-agent"):  # every browser engine says so; PowerShell, which also says "Mozilla", does not
         return referer or f"{scope['scheme']}://{host}"

@@ -4,6 +4,7 @@ Engines run third-party code that may raise anything, and one model must not cra
 Expected errors pass through; others are logged once with their traceback and wrapped.
 """
 
+from functools import cache
 from typing import Protocol, TypeGuard, cast
 
 from roost.cluster.catalogue import ModelSpec
@@ -26,6 +27,7 @@ from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.wrapped_model import WrappedModel
 
 log = get_logger()
+_implements = cache(issubclass)  # a protocol checks a class in Python each time
 
 
 class Closable(Protocol):
@@ -62,8 +64,8 @@ async def check(engine: Engine, spec: ModelSpec) -> None:
 
 def start(model: LoadedModel | WrappedModel, request: UpstreamBody, request_id: str, resume: Resume | None = None) -> Events:
     """Start a request on a model. Pass any unexpected error of its events to `failure`."""
-    if _forwards(model):
-        return model.forward(request, request_id, resume)
+    if _implements(type(model), Forwarding):
+        return cast("Forwarding", model).forward(request, request_id, resume)
     return respond(cast("Generating", model), request, request_id, resume)
 
 
@@ -87,11 +89,7 @@ async def cache_tokens(model: OwnsCache, name: str) -> int | None:
 
 def has_modes(model: object) -> TypeGuard[HasModes]:
     """Return whether some requests may need the model to restart."""
-    return issubclass(type(model), HasModes)
-
-
-def _forwards(model: object) -> TypeGuard[Forwarding]:
-    return issubclass(type(model), Forwarding)  # cached, unlike `isinstance` with a protocol
+    return _implements(type(model), HasModes)
 
 
 def failure(name: str, error: Exception) -> EngineFailed:
