@@ -184,3 +184,18 @@ def test_a_process_whose_streams_were_closed_serves_and_prints_into_no_connectio
     )
     done = subprocess.run(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", sys.executable, "-c", code], check=False, timeout=HANG_TIMEOUT_S)
     assert done.returncode == 0
+
+
+def test_lines_that_a_filling_disk_cuts_short_are_counted_and_go_to_stderr(tmp_path: Path) -> None:
+    program = (
+        "import resource, sys; from pathlib import Path; from roost.infra.telemetry.logs import LogSink\n"
+        "sink = LogSink(Path(sys.argv[1]))\n"
+        "resource.setrlimit(resource.RLIMIT_FSIZE, (10, 10))\n"
+        "sink.write('a line of more than 10 bytes')\n"
+        "sink.flush(60)\n"
+        "print(sink.write_errors)\n"
+    )
+    command = [sys.executable, "-c", program, str(tmp_path / "log")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=True)
+    assert done.stdout == "1\n"
+    assert "a line of more than 10 bytes" in done.stderr

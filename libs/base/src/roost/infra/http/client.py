@@ -238,17 +238,15 @@ class HttpClient:
         if self._is_closed:
             raise aiohttp.ClientConnectionError("the client has been closed")
         if (socks, is_fresh) not in self._sessions:
+            new_jar = aiohttp.CookieJar(unsafe=True, quote_cookie=False) if self.keeps_cookies else aiohttp.DummyCookieJar()
             self._sessions[socks, is_fresh] = aiohttp.ClientSession(
                 connector=self._connector(socks, {"force_close": True} if is_fresh else {"keepalive_timeout": IDLE_S}),
-                cookie_jar=next((each.cookie_jar for each in self._sessions.values()), self._new_cookie_jar()),
+                cookie_jar=next((each.cookie_jar for each in self._sessions.values()), new_jar),
                 request_class=_Request,
                 max_line_size=MAX_HEADER_BYTES,
                 max_field_size=MAX_HEADER_BYTES,
             )
         return self._sessions[socks, is_fresh]
-
-    def _new_cookie_jar(self) -> aiohttp.abc.AbstractCookieJar:
-        return aiohttp.CookieJar(unsafe=True, quote_cookie=False) if self.keeps_cookies else aiohttp.DummyCookieJar()
 
     def _connector(self, socks: URL | None, reuse: Mapping[str, Any]) -> aiohttp.BaseConnector:
         """Create a connector without a limit: the callers bound their requests."""
@@ -331,11 +329,8 @@ def _socks_errors(socks: URL | None) -> tuple[type[Exception], ...]:
 
 @lru_cache(maxsize=64)
 def _timeouts(connect_s: float, read_s: float) -> aiohttp.ClientTimeout:
-    return aiohttp.ClientTimeout(connect=_finite(connect_s), sock_read=_finite(read_s))
-
-
-def _finite(seconds: float) -> float | None:
-    return None if math.isinf(seconds) else seconds
+    connect, read = (None if math.isinf(seconds) else seconds for seconds in (connect_s, read_s))
+    return aiohttp.ClientTimeout(connect=connect, sock_read=read)
 
 
 def _has_running_loop() -> bool:

@@ -53,7 +53,7 @@ class LogSink(QueueListener):
         self._is_failing = False
         self._burst_lines = 0
         self.write_errors = 0
-        handler = _RaisingHandler(_unbuffered(io.FileIO(stderr_fd, "w", closefd=False))) if path is None else _PrivateFile(path)
+        handler = _RaisingHandler(_LogStream(stderr_fd, "w", closefd=False)) if path is None else _PrivateFile(path)
         super().__init__(self._lines, handler)
         atexit.unregister(logging.shutdown)  # it would wait forever for the lock of a stalled handler
         self.start()
@@ -108,7 +108,7 @@ class LogSink(QueueListener):
                 os.write(self._stderr_fd, f"{line}\n".encode("utf-8", "backslashreplace"))
 
 
-class _RaisingHandler(logging.StreamHandler[io.TextIOWrapper]):
+class _RaisingHandler(logging.StreamHandler[Any]):
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802, ARG002
         raise  # noqa: PLE0704 - `emit` calls this while it handles the error
 
@@ -116,13 +116,18 @@ class _RaisingHandler(logging.StreamHandler[io.TextIOWrapper]):
 class _PrivateFile(_RaisingHandler, WatchedFileHandler):
     """A log file for its owner and group, which is reopened after logrotate has moved it."""
 
-    def _open(self) -> io.TextIOWrapper:
-        return _unbuffered(io.FileIO(open_file(Path(self.baseFilename), os.O_WRONLY | os.O_APPEND, PRIVATE), "w"))
+    def _open(self) -> Any:
+        return _LogStream(open_file(Path(self.baseFilename), os.O_WRONLY | os.O_APPEND, PRIVATE), "w")
 
 
-def _unbuffered(file: io.FileIO) -> io.TextIOWrapper:
-    """Wrap a file without a buffer, which would keep a failed line and repeat it."""
-    return io.TextIOWrapper(file, "utf-8", "backslashreplace", write_through=True)
+class _LogStream(io.FileIO):
+    """Writes all of a text, or raises OSError. It has no buffer, which would keep a failed line and repeat it."""
+
+    def write(self, text: Any, /) -> int:
+        rest = text.encode("utf-8", "backslashreplace")
+        while rest:  # a disk that fills, or a signal, cuts a write short
+            rest = rest[os.write(self.fileno(), rest) :]
+        return len(text)
 
 
 def configure(service: str, *, verbose: bool, log_format: str, log_file: Path | None, echo_level: int | None = None) -> None:
