@@ -12,7 +12,7 @@ from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.infra.telemetry.logs import get_logger
-from roost.relay.routes import CHAT, COMPLETIONS
+from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver
@@ -57,7 +57,7 @@ class PreflightChecks:
             least = len(text) // MAX_CHARACTERS_PER_TOKEN
         if least >= spec.context_limit > 0:
             raise InvalidField(
-                "messages" if request.route is CHAT else "prompt",
+                "messages" if request.route in (CHAT, MESSAGES) else "prompt",
                 f"has {len(text)} characters, {least} tokens or more; the context holds {spec.context_limit}, prompt and completion",
             )
 
@@ -181,7 +181,7 @@ def _last_text(request: UpstreamBody) -> str:
     """Return a text that the prompt is sure to hold, or "": a plain prompt, or a user's last message, which no template drops."""
     if request.route is COMPLETIONS:
         return request.field("prompt", str) or ""
-    match request.field("messages", list) if request.route is CHAT else None:
+    match request.field("messages", list) if request.route in (CHAT, MESSAGES) else None:
         case [*_, {"role": "user", "content": str(text)}]:
             return text
     return ""
