@@ -15,6 +15,7 @@ from roost.cli.llama_swap.macros import PID, PORT, MacroScope, as_template
 from roost.cluster.catalogue import Catalogue, CatalogueError, parse_catalogue
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.gpu_flags import gpu_flags_of
+from roost.cluster.models.overrides import without_empty
 
 MIN_READY_TIMEOUT_S: Final = 15  # llama-swap raises a smaller healthCheckTimeout to this
 
@@ -243,14 +244,14 @@ class _ModelConversion:
             self._notes.append("preload: became min_copies = 1, which also keeps the model loaded; remove it to let the model be evicted")
         if self.fixed_port and is_port_shared:
             self._release_port()
-        options = _without_empty({"host": self._host, "port": self.fixed_port, **self._options})
+        options = without_empty({"host": self._host, "port": self.fixed_port, **self._options})
         filters = self._filters
         variants = {alias: filters.common for alias in aliases if filters.common != filters.request}
         variants |= {name: settings for name, settings in filters.variants.items() if name not in taken}
         self._notes += [f"filters.setParamsByID: {name!r} is not carried over; it is in use" for name in filters.variants if name in taken]
         aliases = [alias for alias in aliases if alias not in variants]
         more = {"options": options, "request": filters.request, "variants": variants}
-        entry = _without_empty({**self._entry, "aliases": aliases, "min_copies": int(is_preloaded), **more})
+        entry = without_empty({**self._entry, "aliases": aliases, "min_copies": int(is_preloaded), **more})
         try:
             parse_catalogue(tomlkit.dumps({"models": {model.name: entry}}), "")
         except CatalogueError as error:
@@ -274,7 +275,3 @@ class _ModelConversion:
             self._notes.append(
                 f"{shared}, so only one runs at a time; to run them together, put {{port}} in the command and remove options.port"
             )
-
-
-def _without_empty(table: Mapping[str, object]) -> dict[str, object]:
-    return {key: value for key, value in table.items() if value}

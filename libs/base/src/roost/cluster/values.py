@@ -29,3 +29,8 @@ def attributes(source: object, *names: str) -> dict[str, Any]:
 def table(value: object) -> Table:
     """Return the value if it is a JSON object, else an empty one."""
     return value if isinstance(value, dict) else {}
+
+
+def array(value: object) -> list[Any]:
+    """Return the value if it is a JSON array, else an empty one."""
+    return value if isinstance(value, list) else []

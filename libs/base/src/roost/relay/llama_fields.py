@@ -8,7 +8,7 @@ from types import UnionType
 from typing import Final
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.values import table
+from roost.cluster.values import array, table
 from roost.relay.output_fields import Given
 
 # llama.cpp takes a value of another type for an absent one.
@@ -40,13 +40,13 @@ def chat_fields(given: Given) -> Mapping[str, object]:
     # llama.cpp takes any object for "auto". So it is offered only the chosen tools.
     if choice.get("type") == "allowed_tools":
         allowed = table(choice.get("allowed_tools"))
-        chosen, mode = _listed(allowed.get("tools")), allowed.get("mode") or "auto"
+        chosen, mode = array(allowed.get("tools")), allowed.get("mode") or "auto"
     else:
         chosen, mode = [choice], "required"
     if mode not in ("auto", "required"):
         raise InvalidField("tool_choice", "must have the mode auto or required")
     names = [_function_name(reference) for reference in chosen]
-    tools = [tool for tool in _listed(given("tools")) if _function_name(tool) in names]
+    tools = [tool for tool in array(given("tools")) if _function_name(tool) in names]
     if None in names or (mode == "required" and not tools):
         raise InvalidField("tool_choice", 'must name a function in tools, as {"type": "function", "function": {"name": NAME}}')
     return {"tools": tools, "tool_choice": mode}
@@ -66,10 +66,6 @@ def _response_format(given: Given) -> Mapping[str, object]:
     if wanted not in (None, {}) and table(wanted).get("type") not in _FORMATS:
         raise InvalidField("response_format", f"must be an object whose type is one of {', '.join(_FORMATS)}")
     return table(wanted)
-
-
-def _listed(value: object) -> list[object]:
-    return value if isinstance(value, list) else []
 
 
 def _function_name(tool: object) -> object:

@@ -9,6 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from typing import Any, Final, Protocol
 
+from roost.cluster.values import array
 from roost.relay.sse import DONE, split_events, write_event
 
 RESTART_CHARACTERS: Final = 24  # a continuation that repeats this much of the response's start is taken for a restart
@@ -50,7 +51,7 @@ class SentChoices:
                 continue
             self.identity = self.identity or {name: data[name] for name in _STREAM_IDENTITY if data.get(name)}
             self.has_usage = bool(data.get("usage")) and not data.get("choices")
-            for choice in _choices(data):
+            for choice in choices_of(data):
                 self.calls.update(key for key, _ in _tool_calls(choice))
                 outputs = list(_outputs(choice))
                 if outputs:
@@ -79,7 +80,7 @@ class ChoicesRerun:
                 if event == DONE:
                     self.check_complete()
                 passed.append(event)
-            elif choices := _choices(data):
+            elif choices := choices_of(data):
                 if new := [choice for choice in choices if self._strip(choice)]:
                     passed.append(write_event({**data, **self._sent.identity, "choices": new}))
             elif data.get("usage") and not self._sent.has_usage:
@@ -168,7 +169,7 @@ class ChoicesContinuation:
             if data is None:
                 self._buffered.append(event)
                 continue
-            for choice in _choices(data):
+            for choice in choices_of(data):
                 _delta(choice).pop("role", None)
                 is_over = is_over or bool(choice.get("finish_reason"))
                 if self._start:
@@ -246,9 +247,8 @@ def _is_output(data: _Object | None) -> bool:
     return data is not None and data.get("type") != "ping"
 
 
-def _choices(data: _Object) -> list[_Object]:
-    choices = data.get("choices")
-    return [choice for choice in choices if isinstance(choice, dict)] if isinstance(choices, list) else []
+def choices_of(data: _Object) -> list[_Object]:
+    return [choice for choice in array(data.get("choices")) if isinstance(choice, dict)]
 
 
 def _delta(choice: _Object) -> _Object:
@@ -257,8 +257,7 @@ def _delta(choice: _Object) -> _Object:
 
 
 def _tool_calls(choice: _Object) -> Iterator[tuple[_Key, _Object]]:
-    calls = _delta(choice).get("tool_calls")
-    for position, call in enumerate(calls if isinstance(calls, list) else ()):
+    for position, call in enumerate(array(_delta(choice).get("tool_calls"))):
         if isinstance(call, dict):
             yield (choice.get("index") or 0, "tool_calls", call.get("index", position)), call
 

@@ -48,11 +48,11 @@ def table_of(spec: ModelSpec, name: str) -> dict[str, Any]:
         "min_copies": spec.copies.at_least,
         "max_copies": spec.copies.at_most,
         "keep_warm": list(spec.copies.keep_warm),
-        "limits": _stated(limits),
+        "limits": without_empty(limits),
         "options": dict(spec.options),
-        "request": _stated(request),
+        "request": without_empty(request),
     }
-    return _stated(table) | ({} if spec.gpus is None or spec.is_exact else {"gpus": spec.gpus})
+    return without_empty(table) | ({} if spec.gpus is None or spec.is_exact else {"gpus": spec.gpus})
 
 
 def with_override(spec: ModelSpec, name: str, override: Table, origin: str) -> ModelSpec:
@@ -80,7 +80,7 @@ def with_override(spec: ModelSpec, name: str, override: Table, origin: str) -> M
         settings.pop("aliases", None)
         if spec.variant(variant.name) is None:
             spec = replace(spec, variants=(*spec.variants, ModelVariant(variant.name, variant.request)))
-        spec = with_override(spec, variant.name, _stated({"request": settings, "aliases": list(variant.aliases)}), origin)
+        spec = with_override(spec, variant.name, without_empty({"request": settings, "aliases": list(variant.aliases)}), origin)
     return spec
 
 
@@ -147,7 +147,7 @@ def _variant_of(spec: ModelSpec, name: str) -> ModelVariant:
     return spec.variant(name) or ModelVariant(spec.name, spec.request, spec.aliases)
 
 
-def _stated(table: Table) -> dict[str, Any]:
+def without_empty(table: Table) -> dict[str, Any]:
     return {key: value for key, value in table.items() if value}
 
 

@@ -1,11 +1,12 @@
 """Read a chat or completion response, whole or streamed, for the Anthropic, Ollama and gRPC translations."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
+from roost.cluster.values import array, table
 from roost.gateway.http.call import FullResponse, RawHeaders, Reply
 from roost.gateway.http.errors import ApiError, api_error_of_response
 from roost.gateway.translation.to_chat import Json
@@ -40,16 +41,16 @@ class ChatOutput:
         self.calls = self._joiner.calls
         self.finish_reason = ""
         self.matched_stop: object = None  # only vLLM and SGLang report it
-        self.usage: Json = {}
-        self.timings: Json = {}  # llama.cpp's
+        self.usage: Mapping[str, Any] = {}
+        self.timings: Mapping[str, Any] = {}  # llama.cpp's
 
-    def read(self, data: Json) -> TextPiece:
+    def read(self, data: Mapping[str, Any]) -> TextPiece:
         """Parse one stream event or a complete chat completion: record its tool calls and token usage, and return its text."""
         self.model = self.model or _text(data.get("model"))
-        self.usage = _object(data.get("usage")) or self.usage
-        self.timings = _object(data.get("timings")) or self.timings
-        choice = _object(next(iter(_list(data.get("choices"))), None))
-        message = _object(choice.get("delta") or choice.get("message"))
+        self.usage = table(data.get("usage")) or self.usage
+        self.timings = table(data.get("timings")) or self.timings
+        choice = table(next(iter(array(data.get("choices"))), None))
+        message = table(choice.get("delta") or choice.get("message"))
         fragments = message.get("tool_calls")
         calls = self._joiner.add(fragments, are_whole="delta" not in choice) if fragments else ()
         if reason := _text(choice.get("finish_reason")):
@@ -59,16 +60,16 @@ class ChatOutput:
             raise BadServerOutput("sent content that is not a string")
         thinking = _text(message.get("reasoning_content") or message.get("reasoning"))
         reported = choice.get("logprobs")
-        logprobs = _list(_object(reported).get("content")) or from_completion_logprobs(_object(reported)) if reported else []
+        logprobs = array(table(reported).get("content")) or from_completion_logprobs(table(reported)) if reported else []
         return TextPiece(thinking, text, logprobs, calls)
 
     def read_whole(self, whole: FullResponse) -> TextPiece:
         """Read a response that is not streamed. Raises BadServerOutput."""
         try:
-            data = _object(json.loads(whole.body))
+            data = table(json.loads(whole.body))
         except ValueError, RecursionError:
             data = {}
-        if not _list(data.get("choices")):
+        if not array(data.get("choices")):
             raise BadServerOutput("sent a response without choices")
         return self.read(data)
 
@@ -89,7 +90,7 @@ class ChatOutput:
 
         If `details` is given, read `usage[details][name]` instead.
         """
-        count = (_object(self.usage.get(details)) if details else self.usage).get(name)
+        count = (table(self.usage.get(details)) if details else self.usage).get(name)
         return count if type(count) is int and count > 0 else 0
 
 
@@ -117,14 +118,6 @@ def routing_headers(headers: RawHeaders) -> RawHeaders:
 def warning_headers(warning: str) -> RawHeaders:
     """Return the header that says what a translation has left out, if anything."""
     return [(WARNING_HEADER.encode(), warning.encode())] if warning else []
-
-
-def _object(value: object) -> Json:
-    return value if isinstance(value, dict) else {}
-
-
-def _list(value: object) -> list[Any]:
-    return value if isinstance(value, list) else []
 
 
 def _text(value: object) -> str:

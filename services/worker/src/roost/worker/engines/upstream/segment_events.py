@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from roost.cluster.values import table
-from roost.relay.splice import SentChoices
+from roost.relay.splice import SentChoices, choices_of
 from roost.relay.sse import split_events
 from roost.worker.engines.upstream.sse import prefill_s, token_count
 
@@ -119,25 +119,20 @@ def _own_prompt(timings: Mapping[str, Any], kept_tokens: int) -> _Object:
     return own
 
 
-def _choices(data: Mapping[str, Any]) -> list[_Object]:
-    choices = data.get("choices")
-    return [each for each in choices if isinstance(each, dict)] if isinstance(choices, list) else []
-
-
 def is_opening(data: _Object) -> bool:
     """Return whether an event only announces a response: it has the role, or the prefill's progress."""
     if "prompt_progress" in data:
         return True
-    deltas = [table(choice.get("delta")) for choice in _choices(data)]
+    deltas = [table(choice.get("delta")) for choice in choices_of(data)]
     return bool(deltas) and all("role" in delta and not any(map(delta.get, (*_TEXT_FIELDS, "tool_calls"))) for delta in deltas)
 
 
 def is_text(event: bytes) -> bool:
     """Return whether an event carries generated text, and nothing that ends the response."""
     for _, data in split_events(event.rstrip(b"\n") + b"\n\n"):
-        if data is None or data.get("stop") is True or any(choice.get("finish_reason") for choice in _choices(data)):
+        if data is None or data.get("stop") is True or any(choice.get("finish_reason") for choice in choices_of(data)):
             return False
-        holders = [data, *_choices(data), *(table(choice.get("delta")) for choice in _choices(data))]
+        holders = [data, *choices_of(data), *(table(choice.get("delta")) for choice in choices_of(data))]
         return any(holder.get(name) for holder in holders for name in _TEXT_FIELDS)
     return False
 
@@ -147,7 +142,7 @@ def counts_at_limit(results: Sequence[_Object]) -> tuple[int, int] | None:
 
     Of several choices, llama.cpp may count only the first. The counts are then -1, as they are if it gives none.
     """
-    choices = [choice for each in results for choice in _choices(each)]
+    choices = [choice for each in results for choice in choices_of(each)]
     endings = [choice["finish_reason"] for choice in choices if choice.get("finish_reason")]
     endings += [each["stop_type"] for each in results if each.get("stop_type")]
     if not {"length", "limit"} & set(endings):

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Raw
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.values import table
+from roost.cluster.values import array, table
 from roost.relay.json_fields import Fields, split_object, value_of
 from roost.relay.prompt_reuse import UNKNOWN_REUSE, PromptReuse
 from roost.relay.routes import StreamFormat
@@ -311,16 +311,15 @@ def _lenient_event(data: bytes) -> Event | None:
         return None
     if not isinstance(fields, dict):
         return None
-    listed = fields.get("choices")
     choices = [
         _Choice(
             one.get("index"),
             one["delta"] if isinstance(one.get("delta"), dict) else None,
             *map(one.get, ("text", "finish_reason", "error")),
         )
-        for one in (listed if isinstance(listed, list) else ())
+        for one in array(fields.get("choices"))
         if isinstance(one, dict)
     ]
     model = Raw(json.dumps(fields["model"]).encode()) if "model" in fields else _ABSENT
     others: dict[str, Any] = {name: fields.get(name) for name in ("usage", "timings", "error", "type", "object", "error_code", "detail")}
-    return Event(model, None if listed is None else choices, **others)
+    return Event(model, None if fields.get("choices") is None else choices, **others)

@@ -11,7 +11,7 @@ lazy from PIL import Image  # few requests need it
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec, engine_kind
-from roost.cluster.values import table
+from roost.cluster.values import array, table
 
 WEBP_START: Final = b"UklGR"  # "RIFF" in base64
 MAX_PIXELS: Final = 4096 * 4096  # of one picture; decoding takes about 16 bytes for each
@@ -28,8 +28,8 @@ def may_need_png(spec: ModelSpec, body: bytes) -> bool:
 async def png_fields(messages: object) -> Mapping[str, object]:
     """Return the request's field `messages` with PNG for each WebP picture, or {} if it has none. Raises InvalidField."""
     total_bytes = total_pixels = 0
-    for at, message in enumerate(_items(messages)):
-        for part in _items(table(message).get("content")):
+    for at, message in enumerate(array(messages)):
+        for part in array(table(message).get("content")):
             picture = table(part).get("image_url")
             if not isinstance(picture, dict) or (webp := _webp_in(picture.get("url"))) is None:
                 continue
@@ -41,10 +41,6 @@ async def png_fields(messages: object) -> Mapping[str, object]:
                 raise InvalidField("messages", f"have WebP pictures of over {limits}; send fewer, or JPEG")
             picture["url"] = f"data:image/png;base64,{base64.b64encode(png).decode()}"
     return {"messages": messages} if total_bytes else {}
-
-
-def _items(value: object) -> list[object]:
-    return value if isinstance(value, list) else []
 
 
 def _webp_in(url: object) -> bytes | None:

@@ -3,7 +3,7 @@
 from typing import Final, NamedTuple
 
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
-from roost.cluster.values import Table, table
+from roost.cluster.values import Table, array, table
 
 MAX_DIMENSION: Final = 2**24
 MAX_LAYERS: Final = 1024
@@ -54,7 +54,7 @@ def text_config_of(config: Table) -> Table:
 def cache_shape_of(config: Table) -> CacheShape | None:
     """Return the shape of a model's KV cache, or None for an unknown architecture."""
     text = text_config_of(config)
-    layers = count_of(text, "num_hidden_layers", "n_layer") or len(_listed(text, "layers_block_type"))
+    layers = count_of(text, "num_hidden_layers", "n_layer") or len(array(text.get("layers_block_type")))
     heads = count_of(text, "num_attention_heads", "n_head")
     is_known = str(text.get("model_type")).removesuffix("_text") in _KNOWN_TYPES.split()
     if not (is_known and heads and 0 < layers <= MAX_LAYERS and context_of(text)):
@@ -76,12 +76,12 @@ def cache_shape_of(config: Table) -> CacheShape | None:
 
 def _layer_counts(text: Table, layers: int) -> tuple[int, int, int]:
     """Count the layers with full attention, with a sliding window, and with a recurrent state."""
-    if kinds := _listed(text, "layer_types") or _listed(text, "layers_block_type"):
+    if kinds := array(text.get("layer_types")) or array(text.get("layers_block_type")):
         full = kinds.count("full_attention") + kinds.count("attention")
         sliding = kinds.count("sliding_attention") + kinds.count("chunked_attention")
         return full, sliding, len(kinds) - full - sliding - kinds.count("moe") - kinds.count("mlp")
     if count_of(text, "attention_chunk_size"):  # Llama 4, whose layers without RoPE attend to everything
-        full = _listed(text, "no_rope_layers").count(0) or layers // 4
+        full = array(text.get("no_rope_layers")).count(0) or layers // 4
         return full, max(0, layers - full), 0
     if isinstance(pattern := text.get("hybrid_override_pattern"), str):
         return pattern.count("*"), 0, pattern.count("M")
@@ -90,11 +90,6 @@ def _layer_counts(text: Table, layers: int) -> tuple[int, int, int]:
     if interval := count_of(text, "sliding_window_pattern"):
         return layers // interval, layers - layers // interval, 0
     return layers, 0, 0
-
-
-def _listed(text: Table, key: str) -> list[object]:
-    found = text.get(key)
-    return found if isinstance(found, list) else []
 
 
 def _state_values(text: Table) -> int:
