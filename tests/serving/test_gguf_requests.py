@@ -183,6 +183,15 @@ def test_a_batch_keeps_last_tokens_that_could_begin_a_stop_string(roost):
     assert (record.prompt_tokens, record.output_tokens, record.is_estimate) == (53, 15, True)
 
 
+@pytest.mark.parametrize("several", [{}, {"n": 2}, {"prompt": ["hello", "hello"]}])
+def test_each_streamed_choice_keeps_last_text_that_could_begin_a_stop_string(roost, several):
+    body = {"model": "fast", "prompt": "hello", "max_tokens": 5, "temperature": 0, "grammar": "root ::= [a-z]{99}"}
+    [whole] = choices(roost, body, "/v1/completions")
+    found = choices(roost, body | several, "/v1/completions", stop=[whole["text"][-1] + "<end>"], stream=True)
+    for index in range(2 if several else 1):
+        assert "".join(choice["text"] for choice in found if choice["index"] == index) == whole["text"]
+
+
 def test_each_of_several_choices_has_the_form_of_a_single_one(roost):
     for path, body in ((CHAT, EIGHT_CHOICES), ("/v1/completions", {"model": "fast", "prompt": "a", "max_tokens": 4})):
         one, two = (ok(roost.http.post(path, json=body | {"n": n, "temperature": 0})) for n in (1, 2))

@@ -336,6 +336,29 @@ async def test_text_that_is_withheld_for_a_stop_string_at_a_pause_is_not_lost(tm
             assert text_of(results) == text
 
 
+@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET])
+async def test_a_stream_keeps_last_text_that_could_begin_a_stop_string(tmp_path, kind, keys):
+    greedy = [(path, {"temperature": 0}) for path in (CHAT, COMPLETIONS, NATIVE)]
+    reruns = [(CHAT, SEEDED), (COMPLETIONS, SEEDED), (CHAT, {"temperature": 0, "grammar": WORDS_GRAMMAR})]
+    async with serving(tmp_path, kind, keys) as running:
+        for path, sampling in greedy + reruns:
+            for limit in (1, 20):
+                fields = {**prompt_fields(path, words(20)), **sampling, "max_tokens": limit, "ignore_eos": True}
+                whole, own = await post(running, path, **fields)
+                text = text_of(whole)
+                results, counted = await post(running, path, **fields, stop=[text[-5:] + "!"], stream=True)
+                assert (text_of(results), endings_of(results)) == (text, endings_of(whole)), fields
+                assert (counted.prompt_tokens, counted.completion_tokens) == (own.prompt_tokens, limit), fields
+
+
+async def test_a_stream_that_fills_the_context_keeps_last_text_that_could_begin_a_stop_string(tmp_path):
+    async with serving(tmp_path, trained=256) as running:
+        fields = {"prompt": words(230), "temperature": 0, "ignore_eos": True}
+        text = text_of((await post(running, COMPLETIONS, **fields))[0])
+        results, _ = await post(running, COMPLETIONS, **fields, stop=[text[-5:] + "!"], stream=True)
+    assert (text_of(results), endings_of(results)) == (text, ["length"])
+
+
 async def test_prompts_and_choices_that_do_not_fit_together_take_turns(tmp_path):
     path = TINY_KINDS["dense"](tmp_path / "m.gguf", only_words=True)
     entry = f'[models.m]\nsource = "path:{path}"\n{EXACT}'

@@ -191,3 +191,22 @@ def test_a_pause_between_the_finish_reason_and_the_end_of_the_stream_does_not_en
     response.interrupt()
     _, second = run_segment(response, 20, [], "stop")
     assert deltas_of(events_in(first) + second) == [{"content": "a"}, {}]
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize(("drawn_again", "expected"), [("\n", "One\n"), ("\n\n", "One"), ("", "One")])
+def test_withheld_text_is_generated_again_but_never_as_a_stop_string(stream, drawn_again, expected):
+    def play(text, prompt, tokens):
+        request = response.begin(space_of(0, can_go_on=False))
+        timings = {"cache_n": 0, "prompt_n": prompt, "predicted_n": tokens}
+        reads = [event(OPENING), event({"content": text}, timings=timings | {"predicted_n": 1})]
+        reads.append(event({}, "length", timings=timings) + write_event({"choices": [], "usage": {"completion_tokens": tokens}}) + DONE)
+        return "stop" in request, events_in(b"".join(response.feed(data, is_end=False) for data in reads))
+
+    response = response_to(stop=["\n\n"], max_tokens=2, stream=stream)
+    (has_stop, first), (tail_has_stop, second) = play("One", 10, 2), play(drawn_again, 11, 1)
+    assert (has_stop, tail_has_stop, response.is_paused, response.broken) == (True, False, False, None)
+    results = first + second if stream else [json.loads(response.whole)]
+    choices = [choice for each in results for choice in each["choices"]]
+    assert "".join(choice["delta" if stream else "message"].get("content") or "" for choice in choices) == expected
+    assert [choice["finish_reason"] for choice in choices if choice["finish_reason"]] == ["length"]

@@ -23,7 +23,7 @@ def as_stream(route: Route, summary: RequestSummary) -> bytes | None:
     if summary.is_stream or route not in (CHAT, COMPLETIONS):
         return None
     fields = split_object(summary.body)
-    if is_set(fields, "stop"):  # at `max_tokens`, llama.cpp's stream lacks what could begin a stop string
+    if is_set(fields, "stop"):  # at `max_tokens`, a 0.6.0 worker's stream lacks what could begin a stop string
         return None
     body = join_object({**fields, "stream": raw(True), "stream_options": raw({"include_usage": True})})
     return body if summarize_json(route, body).can_continue else None

@@ -39,6 +39,7 @@ from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMe
 from roost.worker.engines.forward.response_relay import ResponseRelay
 from roost.worker.engines.server_flags import adds_priorities, has_flag
 from roost.worker.engines.upstream.cut_calls import without_cut_arguments
+from roost.worker.engines.upstream.generation_body import GenerationBody
 from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.webp import WEBP_START
@@ -163,15 +164,14 @@ def _loses_part_of_messages(request: UpstreamBody) -> bool:
 def relay_for(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> ResponseRelay:
     """Return the relay for the response of the model that was loaded as `spec`.
 
-    Raises NotServedHere for more choices than llama.cpp has slots, so that the gateway runs each choice as a request of its own.
+    Raises NotServedHere for choices that llama.cpp cannot generate together, so that the gateway runs each as a request of its own.
     """
     route = request.route
-    if (
-        (spec.engine == LLAMA_SERVER or spec.slot_limit or spec.cache_tokens)
-        and route in (CHAT, COMPLETIONS)
-        and request.choices > spec.max_parallel
-    ):
-        raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "forward each choice")
+    if (spec.engine == LLAMA_SERVER or spec.slot_limit or spec.cache_tokens) and route in (CHAT, COMPLETIONS):
+        if request.choices > spec.max_parallel:
+            raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "forward each choice")
+        if request.http.is_stream and request.given("stop") and not GenerationBody(route.path, request.http.body).is_single:
+            raise NotServedHere("a stream of several choices would lack text that could begin a stop string", "forward each choice")
     if kind is ServerKind.LLAMA_CPP:
         if route in (CHAT, MESSAGES):
             return (LlamaChatRelay if route is CHAT else LlamaMessagesRelay)(request)

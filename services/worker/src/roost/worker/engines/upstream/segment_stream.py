@@ -7,6 +7,7 @@ from roost.cluster.values import table
 from roost.relay.json_fields import Fields, raw, value_of
 from roost.relay.routes import StreamFormat
 from roost.relay.sse import split_events
+from roost.relay.stream_rules import has_long_stop
 from roost.worker.engines.upstream.generation_body import GenerationBody
 from roost.worker.engines.upstream.segment_events import is_text, without_timings
 from roost.worker.engines.upstream.sse import Event, StreamBroken, StreamParser, token_count
@@ -20,14 +21,16 @@ _PROGRESS: Final = b'"prompt_progress":'
 
 
 class _TextCountingParser(StreamParser):
-    """Also keeps `text_tokens`, the count of the last event that had text. That is -1 if it had none, as one at the very end has."""
+    """Also keeps `text_tokens`, the count of the last event that had text. That is -1 if it had none, and after a tool call."""
 
     def __init__(self) -> None:
         super().__init__(StreamFormat.OPENAI)
         self.text_tokens = 0
 
     def _output(self, event: Event, data: bytes) -> bytes:
-        if is_text(b"data: " + data):
+        if _CALL in data:
+            self.text_tokens = -1
+        elif is_text(b"data: " + data):
             self.text_tokens = token_count(table(event.timings).get("predicted_n"))
         return data
 
@@ -40,6 +43,7 @@ class SegmentStream:
     """
 
     def __init__(self, request: GenerationBody, *, is_counted: bool) -> None:
+        self.is_counted = is_counted
         self.timings: Mapping[str, Any] | None = None
         self.prefill_timings: Mapping[str, Any] = {}  # of a prefill that is under way
         self.prompt_tokens = 0
@@ -51,7 +55,7 @@ class SegmentStream:
         self._awaits_text = self._awaits_call = is_counted and request.is_chat
         self._hides_timings = is_counted and not value_of(request.fields, "timings_per_token", bool)
         self._hides_progress = is_counted and not value_of(request.fields, "return_progress", bool)
-        is_end_at_risk = is_counted and not request.is_stream and request.stop_strings
+        is_end_at_risk = is_counted and request.is_single and has_long_stop(request.fields)
         self._parser = _TextCountingParser() if is_end_at_risk else StreamParser(StreamFormat.OPENAI)
         self._held: list[bytes] = []
 
@@ -69,7 +73,7 @@ class SegmentStream:
 
     @property
     def withheld_tokens(self) -> int:
-        """The last tokens, whose text the server has kept because it could begin a stop string. 0 for a request that is streamed."""
+        """The last tokens, whose text the server has kept because it could begin a stop string."""
         if not isinstance(self._parser, _TextCountingParser) or self._parser.text_tokens < 0 or self.holds_tool_call:
             return 0
         return self.output_tokens - self._parser.text_tokens

@@ -7,6 +7,9 @@ must grow, goes on as after a failover:
   promised its space. Until then it is held back, and a pause means that it is generated again.
 - A *rerun* starts again with the same seed, and must repeat what the client has received. It is for a request with its own seed, which
   is continued only if the rerun differs. It is also the last resort for what cannot be continued, which then ends where it was paused.
+
+At a limit, llama.cpp's stream lacks its last tokens if they could begin a stop string. A further segment, the *tail*, generates them again
+without the stop strings.
 """
 
 from collections.abc import Mapping
@@ -17,10 +20,10 @@ import msgspec
 
 from roost.cluster.values import table
 from roost.cluster.worker_state import PromptCacheMiss
-from roost.relay.json_fields import Fields, raw
+from roost.relay.json_fields import Fields, raw, value_of
 from roost.relay.splice import ChoicesRerun, Diverged, EventsRerun, SentChoices, Splice
 from roost.relay.sse import split_events, write_event
-from roost.relay.stream_rules import SentLog
+from roost.relay.stream_rules import SentLog, has_long_stop
 from roost.worker.conversations.returns import ConversationUse
 from roost.worker.engines.seeds import token_seed
 from roost.worker.engines.upstream.continuation import continue_chat, continue_prompt
@@ -100,6 +103,7 @@ class SegmentedResponse:
         self._ending = b""  # the events with which the last segment would have ended the response
         self._retries = 0
         self._is_first = True
+        self._is_tail = False
         self._may_be_damaged = False
         self._space: CallSpace | None = None
         self._allowance = _UNLIMITED
@@ -195,28 +199,32 @@ class SegmentedResponse:
         self.prompt_tokens = None
         if self._joined is not None:
             self._joined, self._sent = WholeResponse(self.request), SentLog()
+            self._is_tail = False
 
-    def begin(self, space: CallSpace, *, may_be_damaged: bool = False) -> Fields:
+    def begin(self, space: CallSpace, *, may_be_damaged: bool = False) -> Fields:  # noqa: C901
         """Begin a segment, and return the fields of its request. `may_be_damaged`: its KV cache is from a file, so errors are retried."""
         request, allowance = self.request, space.allowance
         self._space, self._allowance = space, allowance
         self._may_be_damaged = may_be_damaged
         if allowance.is_watched and not request.is_stream and self._joined is None:
             self._joined = WholeResponse(request)
-        self._stream = SegmentStream(request, is_counted=allowance.is_watched or self._joined is not None)
+        may_need_tail = request.is_stream and has_long_stop(request.fields)
+        self._stream = SegmentStream(request, is_counted=allowance.is_watched or self._joined is not None or may_need_tail)
         self._has_call_space = not allowance.is_watched and allowance.is_last
         self._rerun = None
         self.is_paused = self.has_failed = self.starts_tool_call = False
         if self._sent and not self.continued_text:
             sent = b"".join(event for event, data in split_events(self._sent.read()) if data is None or not is_opening(data))
             self._rerun = EventsRerun(sent) if request.is_native else ChoicesRerun(SentChoices(sent))
-        else:
+        elif not self._is_tail:
             self._ending = b""
 
         fields = self.prompt_fields() | self._stream.request_fields()
         if self._joined is not None:
-            fields = self._joined.streamed(fields)
-        if self._seed is None and (allowance.is_watched or not allowance.is_last):
+            fields |= {"stream": raw(True), "stream_options": raw({"include_usage": True})}
+        if self._is_tail:
+            del fields["stop"]
+        if self._seed is None and (self._stream.is_counted or not allowance.is_last):
             self._seed = self._own_seed
         if self._seed is not None and self._seed != request.seed:
             fields["seed"] = raw(self._seed)
@@ -287,7 +295,9 @@ class SegmentedResponse:
         stream = self._stream
         if not self.request.is_single:  # only a rerun that nobody has seen the start of can help it
             return self._send(events) if self._is_read_live else stream.hold_all(events)
-        if not self._allowance.is_watched and self._allowance.is_last and self._joined is None:
+        if self._is_tail:
+            return stream.hold_all(events)
+        if self._allowance.is_last and not stream.is_counted:
             return self._send(events)
         passed = stream.split(events, passes_calls=self._has_call_space and self._joined is None)
         if stream.holds_tool_call and not self._has_call_space and self._space is not None:
@@ -318,12 +328,13 @@ class SegmentedResponse:
                 self._ending = held if self._rerun is None else self._rerun.filter(held)
             self._pause_stream()
             return b""
-        withheld_tokens = self._stream.withheld_tokens
-        if self._joined is not None and self._can_continue and self._joined.lacks_end(results, withheld_tokens):
-            self._send(b"".join(event for event, _ in split_events(held) if is_text(event)))
-            self._pause_stream(withheld_tokens)
-            return b""
-        passed = self._send(self._stream.take_held())
+        lacks_end = not self._is_tail and self._stream.withheld_tokens > 0 and counts_at_limit(results) is not None
+        if lacks_end and (self._can_continue or self._joined is None):
+            return self._pause_for_tail(held)
+        held = self._stream.take_held()
+        if self._is_tail and self._has_stop_string(held):  # other tokens were drawn this time
+            held, self._rerun, self.is_over = self._ending, None, True
+        passed = self._send(held)
         if self._rerun is not None:
             self._rerun.check_complete()
         if self._joined is not None:
@@ -331,6 +342,21 @@ class SegmentedResponse:
             self.whole = self._joined.encode(self._content)
             self.broken = None if self.whole else StreamBroken("the stream ended before the response was complete")
         return passed
+
+    def _pause_for_tail(self, held: bytes) -> bytes:
+        """Pause a segment that has ended with the events `held`, and return those that have text."""
+        events = [event for event, _ in split_events(held)]
+        passed = self._send(b"".join(event for event in events if is_text(event)))
+        self._ending = b"".join(event for event in events if not is_text(event))
+        self._is_tail = True
+        if value_of(self.request.fields, "temperature", float) == 0 and not self.continued_text:
+            self._prefers_rerun = True  # a continuation may split the text into other tokens, and then end differently
+        self._pause_stream(self._stream.withheld_tokens)
+        return passed
+
+    def _has_stop_string(self, events: bytes) -> bool:
+        sent = text_of_events(b"".join(event for event, _ in split_events(events) if is_text(event)))
+        return sent is not None and any(stop and stop in sent.reasoning + sent.content for stop in self.request.stop_strings)
 
     def _must_go_on(self, results: list[dict[str, Any]]) -> bool:
         """Return whether a segment has ended at the limit of its space rather than the request's, and the next would get more."""
