@@ -33,6 +33,13 @@ def test_encoding_and_compression_are_detected_from_the_content(read, encoding, 
     assert read(compress(PLAIN.encode(encoding))) == ROWS
 
 
+@pytest.mark.parametrize("name", ["modèle", "Ávila"])
+@pytest.mark.parametrize("plain_rows", [0, 140_000])
+def test_a_file_that_mixes_encodings_is_rejected(read, name, plain_rows):
+    with pytest.raises(UnreadableTrace):
+        read((HEADER + "0,café,1,1\n").encode("cp1252") + b"0,b,1,1\n" * plain_rows + f"1,{name},1,1\n".encode())
+
+
 def test_a_file_that_begins_in_ascii_is_read_as_utf_8(read):
     assert read(HEADER + f"0,b,1,1{' ' * 2_000_000}\n1,modèle,1,1\n")[-1].model == "modèle"
 

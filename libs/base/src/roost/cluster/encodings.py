@@ -17,3 +17,8 @@ def table_encoding(content: bytes) -> str:
     """Return the encoding of a file that may also be in Windows-1252, such as a spreadsheet's export."""
     found = chardet.detect(content, include_encodings=_SPREADSHEET_ENCODINGS, max_bytes=len(content) + 1, prefer_superset=False)["encoding"]
     return "utf-8" if found is None or found == "ascii" else found  # `content` may be only the file's start
+
+
+def is_misread(text: str, encoding: str) -> bool:
+    """Return whether text that was read as Windows-1252 has characters of UTF-8, which that has garbled."""
+    return encoding == "Windows-1252" and not text.encode(encoding, "replace").decode("utf-8", "ignore").isascii()

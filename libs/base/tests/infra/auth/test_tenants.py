@@ -1,5 +1,6 @@
 """Tenant limits: the tenants file, who may act for a tenant, and rate limits."""
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -119,6 +120,19 @@ def test_the_default_limits_apply_in_any_spelling(tmp_path, name):
 def test_other_encodings_and_spellings_give_the_same_limits(tmp_path, encoding):
     (tmp_path / "tenants.toml").write_bytes('["café.com"]\r\nWeight = "2.5"\r\nat-once = 8.0\r\n'.encode(encoding))
     assert Tenants(tmp_path / "tenants.toml").limits("café.com") == TenantLimits(weight=2.5, at_once=8)
+
+
+@pytest.mark.parametrize("name", ["Müller", "Ávila", "営業"])
+@pytest.mark.parametrize("other", ['["café"]\nat_once = 1\n', "# café\n"])
+def test_a_file_that_mixes_encodings_never_changes_a_name(tmp_path, name, other):
+    path = tmp_path / "tenants.toml"
+    path.write_bytes(f'["{name}"]\nat_once = 8\n'.encode() + other.encode("cp1252"))
+    try:
+        read = Tenants(path)
+    except CannotStart as error:
+        assert re.search("line [13].*UTF-8", str(error))  # noqa: PT017 - either outcome is right
+    else:
+        assert (read.limits(name).at_once, read.limits("café").at_once) == (8, int(other.startswith("[")))
 
 
 def test_a_comment_may_have_any_encoding(tmp_path):

@@ -13,7 +13,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any, Final
 
-from roost.cluster.encodings import table_encoding
+from roost.cluster.encodings import is_misread, table_encoding
 
 _DECOMPRESSORS: Final[Mapping[bytes, Callable[[IO[bytes]], Any]]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 _BINARY_FORMATS: Final = {b"PK\x03\x04": "a workbook or ZIP archive", b"\xd0\xcf\x11\xe0": "a workbook", b"PAR1": "a Parquet file"}
@@ -46,8 +46,11 @@ def read_lines(path: Path) -> Generator[str]:
             for magic, kind in _BINARY_FORMATS.items():
                 if head.startswith(magic):
                     raise UnreadableTrace(path, 1, f"is {kind}; save the table as CSV")
-            for line in stack.enter_context(io.TextIOWrapper(binary, table_encoding(head), "surrogateescape", newline="")):
+            encoding = table_encoding(head)
+            for line in stack.enter_context(io.TextIOWrapper(binary, encoding, "surrogateescape", newline="")):
                 count += 1
+                if is_misread(line, encoding):
+                    raise UnreadableTrace(path, count, "the file mixes encodings; save all of it as UTF-8")
                 yield line.removeprefix("\ufeff")  # concatenated files have a byte-order mark in the middle
         except EOFError as error:
             raise UnreadableTrace(path, count + 1, "the compressed file is truncated; download or copy it again") from error

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from roost.cluster.decision import PlacementRequest, Tenant
-from roost.cluster.encodings import table_encoding
+from roost.cluster.encodings import is_misread, table_encoding
 from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
 from roost.cluster.models.toml_lines import TomlLines
 from roost.cluster.names import PRIORITIES
@@ -205,9 +205,10 @@ def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
     """Parse a tenants file. Raises CannotStart, which names the line and the key."""
     try:
         content = path.read_bytes()
-        text = io.TextIOWrapper(io.BytesIO(content), table_encoding(content), "replace").read()
     except OSError as error:
         raise CannotStart(f"tenants file {path} cannot be read: {error.strerror or error}") from error
+    encoding = table_encoding(content)
+    text = io.TextIOWrapper(io.BytesIO(content), encoding, "replace").read()
     if not text.strip():  # as after an interrupted write, which must not lift every limit
         raise CannotStart(f"tenants file {path} is empty; restore it or, to lift all limits, write just [{OTHERS}]")
     try:
@@ -220,6 +221,8 @@ def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
         raise CannotStart(f"tenants file {path} has {len(tables)} tenants; the limit is {MAX_TENANTS}")
     tenants: dict[str, TenantLimits] = {}
     for name, table in tables.items():
+        if "\ufffd" in name or is_misread(name, encoding):
+            raise CannotStart(f"{path} line {TomlLines(text).line_of((name,))}: the file mixes encodings; save all of it as UTF-8")
         try:
             tenants[name] = parse_limits(name, table)
         except InvalidField as error:
