@@ -97,3 +97,17 @@ def test_a_rerun_of_typed_events_keeps_the_ids_that_the_client_has():
     assert sent + attempt(after(sent, StreamFormat.RESPONSES), events("new", "a", "b")) == events("old", "a", "b")
     with pytest.raises(ApiError):
         attempt(after(sent, StreamFormat.RESPONSES), events("new", "x"))
+
+
+def test_tokens_without_text_count_across_failovers():
+    failover = after(b"")
+    attempt(failover, text("a"), tokens=3)
+    assert failover.sent_text() == ("a", 3)
+    attempt(failover, text("a"), tokens=3)  # a rerun
+    failover.accept(HttpChunk(text("b"), 2, is_stream=True))
+    assert failover.sent_text() == ("ab", 5)
+    usage = write_event({"choices": [], "usage": {"prompt_tokens": 15, "completion_tokens": 2}})
+    attempt(failover, text("c"), tokens=2, is_continuation=True)
+    assert failover.sent_text() == ("abc", 7)
+    [(_, last)] = split_events(failover.accept(HttpChunk(usage, is_stream=True)))
+    assert last["usage"] == {"prompt_tokens": 10, "completion_tokens": 7}

@@ -163,12 +163,13 @@ class StreamComplete(Exception):
 class StreamFailover:
     """Records the stream events sent to one client, so that a retry on another worker sends the client no duplicates."""
 
-    __slots__ = ("_format", "_log", "_splice", "can_continue")
+    __slots__ = ("_format", "_log", "_received_tokens", "_sent_tokens", "_splice", "can_continue")
 
     def __init__(self, stream_format: StreamFormat, *, can_continue: bool) -> None:
         self._format = stream_format
         self._log = SentLog()
         self._splice: Splice | None = None
+        self._received_tokens = self._sent_tokens = 0  # by the workers' count, which includes tokens without text
         self.can_continue = can_continue
 
     def sent_text(self) -> tuple[str, int]:
@@ -179,7 +180,7 @@ class StreamFailover:
         if not self._log or self._format is not StreamFormat.OPENAI:
             return "", 0
         events = self._log.read()
-        sent = SentChoices(events)
+        sent = self._sent_choices(events)
         if events.endswith(DONE) or sent.has_usage:
             raise StreamComplete(lacks_done=not events.endswith(DONE))
         text = sent.plain_text if self.can_continue else ""
@@ -192,12 +193,15 @@ class StreamFailover:
         """
         if chunk.status and self._log:
             self._splice = self._new_splice(is_continuation=chunk.is_continuation)
+        self._received_tokens += chunk.tokens
         events = chunk.body
         if self._splice is not None:
             try:
                 events = self._splice.filter(events)
             except Diverged:
                 raise self._diverged() from None
+        if events and self._received_tokens > self._sent_tokens:
+            self._sent_tokens = self._received_tokens
         self._log.add(events)
         return events
 
@@ -215,8 +219,14 @@ class StreamFailover:
     def _new_splice(self, *, is_continuation: bool) -> Splice:
         if self._format is not StreamFormat.OPENAI:
             return EventsRerun(self._log.read())
-        sent = SentChoices(self._log.read())
+        sent = self._sent_choices(self._log.read())
+        self._received_tokens = sent.tokens if is_continuation else 0
         return ChoicesContinuation(sent) if is_continuation else ChoicesRerun(sent)
+
+    def _sent_choices(self, events: bytes) -> SentChoices:
+        sent = SentChoices(events)
+        sent.tokens = max(sent.tokens, self._sent_tokens)
+        return sent
 
     def _diverged(self) -> Exception:
         if isinstance(self._splice, ChoicesContinuation):
