@@ -16,6 +16,8 @@ from structlog.testing import capture_logs
 from roost.console.playground import MAX_BODY_BYTES, MAX_RESPONSE_BYTES, MAX_RUNNING, MAX_TOKENS
 from roost.infra.auth.roles import Role
 from roost.infra.auth.tokens import line_for, new_token
+from roost.relay.sse import write_event
+from roost.v1 import worker_pb2
 
 PROMPT = {"model": "tiny", "prompt": "Hi", "max_tokens": 8}
 JSON = {"content-type": "application/json"}
@@ -212,6 +214,20 @@ async def test_a_request_that_is_sent_again_in_another_form_is_counted_once(clus
     assert (traffic["finished"], sum(dict(traffic["errors"]).values())) == (2, 0)
     assert sum(float(line.split()[-1]) for line in metrics if line.startswith("roost_gateway_requests_total")) == 2
     assert "roost_gateway_running 0.0" in metrics
+
+
+async def test_a_prompt_that_is_rerun_is_counted_once(cluster, running):
+    tokens = ("A first token that is long enough to show a restart", ".")
+    await cluster.add_worker("a", WorkerScript(tokens, breaks_after=1), WorkerScript(tokens))
+    restart = write_event({"choices": [{"index": 0, "delta": {"content": tokens[0]}}]})
+    started = worker_pb2.ForwardResponse(http=worker_pb2.HttpChunk(body=restart, status=200, stream=True, continuation=True))
+    await cluster.add_worker("b", WorkerScript(tokens, events=(started,)), WorkerScript(tokens))
+    async with console_client(running) as http:
+        events = await run(http)
+        metrics = (await http.get(f"http://127.0.0.1:{running.metrics_port}/metrics")).text.splitlines()
+    assert "".join(event.get("text", "") for event in events) == "".join(tokens)
+    assert [event["kind"] for event in events].count("scheduled") == 3
+    assert sum(float(line.split()[-1]) for line in metrics if line.startswith("roost_gateway_requests_total")) == 1
 
 
 async def test_the_console_counts_requests_and_failures_as_the_dashboards_do(cluster):

@@ -18,7 +18,7 @@ from roost.gateway.requests.admission import OpenRequests
 from roost.gateway.requests.generations import Generations
 from roost.gateway.router.messages import Event, Scheduled
 from roost.gateway.translation.from_chat import ChatOutput, TextPiece, error_of
-from roost.relay.routes import CHAT, COMPLETIONS
+from roost.relay.routes import CHAT, COMPLETIONS, Route
 from roost.relay.sse import split_events
 
 PROTOCOL: Final = "playground"  # the label in metrics and logs
@@ -48,16 +48,17 @@ class GatewayPlayground:
     async def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json]]:
         """Run a prompt and yield its events. Each has a `kind`, and `at_s`, the seconds since the prompt arrived. Raises RoostError."""
         body, began_at = _body_of(prompt), self._clock()
+        route, request_id = CHAT if prompt.is_chat else COMPLETIONS, f"playground-{secrets.token_hex(6)}"
+        memory = self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * len(body))
         try:
-            with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * len(body)):
-                async with self._requests.track(), aclosing(self._events(body, is_chat=prompt.is_chat)) as events:
+            with self._generations.reporter.recording_call(PROTOCOL, "", request_id), memory:
+                async with self._requests.track(), aclosing(self._events(route, body, request_id)) as events:
                     async for event in events:
                         yield {**event, "at_s": round(self._clock() - began_at, 4)}
         except ApiError as error:
             raise rpc_error_of(error, prompt.model) from None
 
-    async def _events(self, body: bytes, *, is_chat: bool) -> AsyncGenerator[dict[str, Json]]:
-        route, request_id = CHAT if is_chat else COMPLETIONS, f"playground-{secrets.token_hex(6)}"
+    async def _events(self, route: Route, body: bytes, request_id: str) -> AsyncGenerator[dict[str, Json]]:
         observed: list[Event] = []
         call = HttpCall("POST", route.path, [], body, request_id, PROTOCOL, on_event=observed.append, reports_acceptance=True)
         output, completed = ChatOutput(request_id), None

@@ -4,19 +4,18 @@ import math
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
-from roost.client import (
-    CallTimedOut,
-)
+from roost.client import CallTimedOut
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError
 from roost.console.snapshots import LAST_DECISIONS
 from roost.console.traffic import NEITHER, TrafficWindow
 from roost.gateway.http.errors import ApiError
 from roost.gateway.metrics import GatewayMetrics, is_failure
 from roost.gateway.records.meter import OutputRates, after
-from roost.gateway.records.recorder import EndedRun, RequestRecorder, RunningMark, joined_run, runs_of_call
+from roost.gateway.records.recorder import CallRuns, EndedRun, RequestRecorder, RunningMark, joined_run, runs_of_call
 from roost.gateway.requests.request import ServedRequest
 from roost.infra.auth.tenants import tenant_of_caller
 from roost.infra.records.queries import GATEWAY_LOST, GAVE_UP, NOT_FAILED, REPORT_RUNNING_S
@@ -95,6 +94,23 @@ class RequestReporter:
         else:
             self._metrics.record_unanswered(seconds)
         self.traffic.record_ttft(seconds, self._clock())
+
+    @contextmanager
+    def recording_call(self, protocol: str, route: str, request_id: str) -> Iterator[None]:
+        """Count and record all generations within the block as one request."""
+        runs, result = CallRuns(route), ""
+        outside = runs_of_call.set(runs)
+        try:
+            yield
+        except (RoostError, ApiError) as error:
+            result = early_result_of(error)
+            raise
+        finally:
+            runs_of_call.reset(outside)
+            if runs:
+                self.record_call(runs, route, request_id)
+            elif result:
+                self.record_unrun(protocol, result)
 
     def record_call(self, runs: Sequence[EndedRun], route: str = "", request_id: str = "") -> None:
         """Count and record a client's request, which consisted of these generations."""

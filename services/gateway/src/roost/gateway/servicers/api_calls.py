@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from grpc import aio
 
 from roost.api.v1 import inference_pb2 as wire
-from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.errors import InvalidField
 from roost.cluster.names import PRIORITIES, check_request_id
 from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
@@ -15,9 +15,7 @@ from roost.gateway.backend import Backend
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors
 from roost.gateway.http.call import TIMEOUT_HEADER, FullResponse, HttpCall, RawHeaders, StreamStart, request_id_of
 from roost.gateway.http.errors import ApiError, rpc_error_of
-from roost.gateway.records.recorder import CallRuns, runs_of_call
 from roost.gateway.requests.generations import Generations
-from roost.gateway.requests.reporting import early_result_of
 from roost.gateway.translation.from_chat import error_of, read_full_response
 from roost.gateway.translation.grpc_request import Request
 from roost.gateway.translation.grpc_response import GrpcResponseWriter
@@ -63,25 +61,16 @@ class ApiCalls:
         http = HttpCall("POST", route, headers, b"", request_id, protocol, on_event=writer.observe)
         if not request.options.background:
             http.server_priority = request.options.priority
-        runs, result = CallRuns(route), ""
-        outside = runs_of_call.set(runs)
+        memory = self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize())
         try:
-            with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()), translate_errors():
+            with self._generations.reporter.recording_call(protocol, route, request_id), memory, translate_errors():
                 yield OpenCall(http, writer, context)
         except ApiError as error:
-            result = early_result_of(error)
             raise rpc_error_of(error, request.model) from None
-        except RoostError as error:
-            result = early_result_of(error)
-            if isinstance(error, InvalidField) and error.field in _PROTO_FIELDS and error.field not in request.extra_json:
+        except InvalidField as error:
+            if error.field in _PROTO_FIELDS and error.field not in request.extra_json:
                 raise InvalidField(_PROTO_FIELDS[error.field], error.problem) from None
             raise
-        finally:
-            runs_of_call.reset(outside)
-            if runs:
-                self._generations.reporter.record_call(runs, route, request_id)
-            elif result:
-                self._generations.reporter.record_unrun(protocol, result)
 
     async def send(self, call: OpenCall, route: Route, body: bytes) -> FullResponse:
         """Return the response to a request that is not streamed."""
