@@ -120,7 +120,9 @@ def test_following_continues_across_restarts_of_the_model_and_of_the_worker(clus
             crash(cluster, name, "followed")
             wait_for(LAST_LINE, count)
         cluster.kill("native")
-        assert logs(cluster, "followed", "--worker", "native").returncode == ExitCode.UNREACHABLE
+        lost = logs(cluster, "followed", "--worker", "native")
+        assert lost.returncode == ExitCode.UNREACHABLE
+        assert lost.stderr.count("is unreachable") <= 1
         cluster.start_worker("native")
         crash(cluster, "native", "followed")
         wait_for(f"native | {LAST_LINE}", 2)

@@ -31,7 +31,7 @@ async def connect(channel: grpc.aio.Channel, timeout_s: float) -> None:
     """Wait until the channel is connected. Raises CannotConnect after 1 failed attempt, whereas a gRPC call would retry."""
     try:
         if await _wait_until_settled(channel, timeout_s) is not grpc.ChannelConnectivity.READY:
-            raise CannotConnect("is unreachable")
+            raise CannotConnect("did not accept a connection")
     except TimeoutError as error:
         raise CannotConnect("did not accept a connection in time", is_timeout=True) from error
 
