@@ -30,7 +30,8 @@ MAX_WAITING_LINES: Final = 10_000  # about 2 MB; a disk or pipe this far behind 
 FLUSH_TIMEOUT_S: Final = 1.0  # how long shutdown waits for the last lines
 # In a long burst, writes are BATCH_S apart: waking the thread for every line would take the GIL from the event loop.
 BATCH_S: Final = 0.02
-BURST_LINES: Final = 100  # without a pause of BATCH_S
+BURST_LINES: Final = 100
+BURST_PAUSE_S: Final = 0.1  # ends a burst; a batch of responses ends together, so their lines come in waves
 
 Logger = FilteringBoundLogger
 _AUDIT: Final = "roost.audit"
@@ -77,7 +78,7 @@ class LogSink(QueueListener):
             time.sleep(BATCH_S)
         idle_since = time.monotonic()
         items = [self._lines.get(block), *(self._lines.get_nowait() for _ in range(self._lines.qsize()))]
-        self._burst_lines = len(items) + (self._burst_lines if time.monotonic() - idle_since < BATCH_S else 0)
+        self._burst_lines = len(items) + (self._burst_lines if time.monotonic() - idle_since < BURST_PAUSE_S else 0)
         return items
 
     def handle(self, record: Any) -> None:

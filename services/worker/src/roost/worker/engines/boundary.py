@@ -4,6 +4,7 @@ Engines run third-party code that may raise anything, and one model must not cra
 Expected errors pass through; others are logged once with their traceback and wrapped.
 """
 
+from collections.abc import Callable
 from functools import cache
 from typing import Protocol, TypeGuard, cast
 
@@ -27,7 +28,7 @@ from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.wrapped_model import WrappedModel
 
 log = get_logger()
-_implements = cache(issubclass)  # a protocol checks a class in Python each time
+_implements: Callable[..., bool] = cache(issubclass)  # a protocol checks a class in Python each time
 
 
 class Closable(Protocol):
