@@ -6,9 +6,11 @@ and "grow=MB" makes it allocate memory. For prompts that make it freeze or take 
 
 On stand-in GPUs, `vram=MB` takes that much in all, divided among the visible cards, and the prompt "vram=MB" takes more.
 With --gpu-memory-utilization or --mem-fraction-static it sizes its memory as vLLM or SGLang does, and makes their checks; see `profile`.
+`vllm=VERSION` is 0.32, which refuses to start if its fraction is not free, or 0.36, which takes what there is.
+`activations=BYTES` of each card are taken only by long prompts, and kept; if the card lacks them, the server dies. See `take_activations`.
 `gate=FILE` holds up that step until the file exists. `fail_once=FILE` exits with the file's text, and removes the file.
 `download=FILE` keeps writing to a file until the gate opens.
-`kv=FIXED_BYTES,TOKEN_BYTES,CONTEXT` gives it a KV cache as vLLM 0.32 has, with its errors, listing and metrics; a token is a word.
+`kv=FIXED_BYTES,TOKEN_BYTES,CONTEXT` gives it a KV cache as vLLM has, with its errors, listing and metrics; a token is a word.
 `mamba_blocks=N` and `unknown_flag=FLAG` make it fail as vLLM does for a hybrid model's batch, and for a flag that it lacks.
 With their sleep flags it also has their sleep routes, which move that memory to the host. `refuse=PATH` makes such a route fail.
 """
@@ -26,6 +28,12 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 FAULTS = dict(word.partition("=")[::2] for word in sys.argv[2:])
+FLAGS = dict(itertools.pairwise(sys.argv))
+IS_SGLANG = "--mem-fraction-static" in FLAGS
+MEASURES_CACHE = FAULTS.get("vllm", "0.32") != "0.32"
+ACTIVATION_BYTES = int(FAULTS.get("activations", 0))
+STEP_TOKENS = 8192  # the longest step of a prefill
+MARGIN_BYTES = 2**30  # that vLLM 0.36 leaves free on a card of a real size
 held = [b"x" * int(FAULTS.get("mb", 0)) * 1_000_000]
 gpus = None
 if "GPU_STAND_IN_FOLDER" in os.environ:
@@ -42,17 +50,18 @@ def free_bytes():
 
 
 def profile():
-    """Return the bytes to take of each card.
+    """Return the server's share of each card, in bytes.
 
     vLLM takes a fraction of the total, and mistakes other processes' changes during its start for its own. SGLang takes a fraction of what
     is free on its fullest card, and by default refuses cards that differ by over 10%.
     """
-    flags = dict(itertools.pairwise(sys.argv))
-    vllm, sglang = (float(flags.get(flag, 0)) for flag in ("--gpu-memory-utilization", "--mem-fraction-static"))
+    vllm, sglang = (float(FLAGS.get(flag, 0)) for flag in ("--gpu-memory-utilization", "--mem-fraction-static"))
+    if "kv" in FAULTS and not (vllm or sglang):
+        vllm = 1.0 if MEASURES_CACHE else 0.92
     hip, cuda = (os.environ.get(f"{vendor}_VISIBLE_DEVICES") for vendor in ("HIP", "CUDA"))
     if vllm and hip and cuda and hip != cuda:
         sys.exit("ValueError: Inconsistent GPU visibility env vars")
-    if vllm and flags.get("--max-lora-rank", "16") not in ("1", "8", "16", "32", "64", "128", "256", "320", "512"):
+    if vllm and FLAGS.get("--max-lora-rank", "16") not in ("1", "8", "16", "32", "64", "128", "256", "320", "512"):
         sys.exit("argument --max-lora-rank: invalid choice")
     if (vllm or sglang) and gpus and (error := gpus.openable()[1]):
         sys.exit(f"RuntimeError: CUDA error: {error}")
@@ -67,12 +76,20 @@ def profile():
         return dict.fromkeys(before, int(sglang * min(before.values())))
     if vllm and free_bytes() != before:
         sys.exit("AssertionError: Error in memory profiling.")
-    return {card: int(vllm * gpus.cards[card]["total"]) for card in before if vllm}
+    return {card: vllm_share(vllm, gpus.cards[card]["total"], free) for card, free in before.items() if vllm}
+
+
+def vllm_share(fraction, total, free):
+    wanted = int(fraction * total)
+    if MEASURES_CACHE:
+        return min(wanted, free - (MARGIN_BYTES if total > 4 * MARGIN_BYTES else 0))
+    if free < wanted:
+        sys.exit(f"ValueError: Free memory on device cuda:0 on startup is less than desired GPU memory utilization ({fraction}).")
+    return wanted
 
 
 def fit_cache():
     """Return the tokens of the KV cache, and the context that --max-model-len -1 then gives."""
-    flags = dict(itertools.pairwise(sys.argv))
     if FAULTS.get("unknown_flag") in sys.argv:
         sys.exit(f"vllm: error: unrecognized arguments: {FAULTS['unknown_flag']}")
     if "kv" not in FAULTS:
@@ -81,19 +98,32 @@ def fit_cache():
     tokens = (sum(reserved.values()) - fixed_bytes) // token_bytes
     if tokens <= 0:
         sys.exit("ValueError: No available memory for the cache blocks.")
-    if int(flags.get("--max-num-seqs", 0)) > int(FAULTS.get("mamba_blocks", 1024)):
-        sys.exit(f"ValueError: max_num_seqs ({flags['--max-num-seqs']}) exceeds available Mamba cache blocks ({FAULTS['mamba_blocks']}).")
+    if int(FLAGS.get("--max-num-seqs", 0)) > int(FAULTS.get("mamba_blocks", 1024)):
+        sys.exit(f"ValueError: max_num_seqs ({FLAGS['--max-num-seqs']}) exceeds available Mamba cache blocks ({FAULTS['mamba_blocks']}).")
     return tokens, min(tokens, context)
 
 
 def take_fraction(times=1):
+    """Take the share, or give it back. vLLM's share includes its activations, and SGLang's come on top."""
     for card, size_bytes in reserved.items():
-        gpus.allocate(card, times * size_bytes)
+        gpus.allocate(card, times * (size_bytes if IS_SGLANG else size_bytes - ACTIVATION_BYTES))
+
+
+def take_activations(tokens):
+    """Take what the longest step of this prefill needs. PyTorch keeps that memory for later steps."""
+    with allocating:
+        for card in reserved:
+            more_bytes = max(0, ACTIVATION_BYTES * min(tokens, STEP_TOKENS) // STEP_TOKENS - activations.get(card, 0))
+            gpus.allocate(card, more_bytes)
+            activations[card] = activations.get(card, 0) + more_bytes
 
 
 def sleep():
     weights_on_host.append(b"x" * 30_000_000)
     take_fraction(-1)
+    while activations:
+        card, size_bytes = activations.popitem()
+        gpus.allocate(card, -size_bytes)
 
 
 def wake():
@@ -101,14 +131,14 @@ def wake():
     weights_on_host.clear()
 
 
-weights_on_host, sleep_routes = [], {}
+weights_on_host, sleep_routes, activations = [], {}, {}
 if "--enable-sleep-mode" in FAULTS and os.environ.get("VLLM_SERVER_DEV_MODE") == "1":
     sleep_routes = {"/sleep?level=1": sleep, "/wake_up": wake}
 if "--enable-memory-saver" in FAULTS and "--enable-weights-cpu-backup" in FAULTS:
     sleep_routes = {"/release_memory_occupation": sleep, "/resume_memory_occupation": wake}
 
 
-is_frozen, prefill_ended, engine = threading.Event(), threading.Event(), threading.Lock()
+is_frozen, prefill_ended, engine, allocating = threading.Event(), threading.Event(), threading.Lock(), threading.Lock()
 
 
 def delay(prompt):
@@ -134,7 +164,7 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(200, json.dumps({"is_sleeping": bool(weights_on_host)}).encode())
             return
         if self.path == "/v1/models" and cache_tokens:
-            name = dict(itertools.pairwise(sys.argv))["--served-model-name"]
+            name = FLAGS["--served-model-name"]
             self.respond(200, json.dumps({"data": [{"id": name, "owned_by": "vllm", "max_model_len": context_tokens}]}).encode())
             return
         if self.path == "/metrics" and cache_tokens:
@@ -170,12 +200,13 @@ class Handler(BaseHTTPRequestHandler):
             signal.raise_signal(signal.SIGSTOP)  # to this thread, which could otherwise respond before the process stops
         if body["prompt"].startswith("grow="):
             held.append(b"x" * int(body["prompt"][5:]) * 1_000_000)
-        if body["prompt"].startswith("vram="):
-            try:
+        try:
+            take_activations(len(body["prompt"].split()))
+            if body["prompt"].startswith("vram="):
                 take_vram(body["prompt"][5:])
-            except MemoryError as error:  # llama.cpp aborts, and vLLM's engine dies
-                print(error, flush=True)
-                os._exit(1)
+        except MemoryError as error:  # llama.cpp aborts, and vLLM's engine dies
+            print(error, flush=True)
+            os._exit(1)
         facts = {"argv": sys.argv[2:], "env": dict(os.environ), "model": body["model"], "key": self.headers["authorization"]}
         facts |= {"pid": os.getpid(), "salt": body.get("cache_salt"), "cache_tokens": cache_tokens, "priority": body.get("priority")}
         chunk = {"choices": [{"text": os.environ.get("VLLM_STAND_IN_TEXT") or json.dumps(facts), "finish_reason": "stop"}]}
