@@ -144,3 +144,21 @@ def test_a_response_that_has_begun_goes_before_those_that_have_not():
     begun = scheduler.ask("local", is_continued=True)
     assert scheduler.report("local")[0].ticket is begun
     assert not isinstance(scheduler.ask("local", is_continued=True), Ticket)
+
+
+@pytest.mark.parametrize(
+    ("status", "busy_slots", "is_placed"),
+    [
+        (ModelStatus("chat", ModelPhase.LOADING, 100, queued=1), 0, True),
+        (ModelStatus("chat", ModelPhase.LOADING, 100), 0, True),
+        (ModelStatus("chat", ModelPhase.LOADING, 0, queued=1), 0, False),
+        (ModelStatus("chat", ModelPhase.READY, 100, in_flight=1, queued=1), 1, False),
+    ],
+    ids=["a start", "a start, as gossip reports it", "memory", "a slot"],
+)
+def test_a_background_load_takes_free_memory_while_other_requests_wait_only_for_a_start(status, busy_slots, is_placed):
+    scheduler = Scheduler()
+    state = WorkerState("w", {"chat": status}, epoch=1, sequence=1, slots=1, busy_slots=busy_slots, queue_depth=1, catalogue=MODELS)
+    state = replace(state, memory_capacity_bytes=300, memory_used_bytes=status.size_bytes, preempts_background=True)
+    scheduler.decider.handle_event(inputs.Reported(state, True), scheduler.now)
+    assert isinstance(scheduler.ask("local"), Ticket) is not is_placed

@@ -25,6 +25,7 @@ from roost.scheduler.cost.memory import Victim
 from roost.scheduler.placer import Placer
 from roost.scheduler.queueing.background_queue import BackgroundQueue, QueueKey
 from roost.scheduler.state.candidate import Candidate
+from roost.scheduler.state.occupancy import unattributed_queue
 
 LINGER_LOADS: Final = 0.1  # an idle model stays for this share of its load time, since its caller may be about to send the next request
 TURN_S: Final = 600.0  # an endless sweep lets another model load after this time, or after TURN_LOADS of its loads
@@ -70,7 +71,7 @@ class IdleCapacity:
         """Return whether the worker may be able to load another model than at the last call."""
         state = worker.state
         idle = [(each.replica, each.background > 0, each.is_ready) for each in worker.statuses if not self._is_protected(each)]
-        is_busy = self._is_loading(worker, now), worker.queue_depth > worker.awaiting_fetch, bool(worker.fetching)
+        is_busy = self._is_loading(worker, now), _lacks_slots(worker), bool(worker.fetching)
         seen = idle, (worker.group, state.memory_used_bytes, state.failing, *is_busy)
         before = self._seen.get(worker.node_id)
         if before == seen:
@@ -132,7 +133,7 @@ class IdleCapacity:
     def _has_idle_time(self, worker: Candidate, model: str) -> bool:
         """Return whether no other request waits for what a background request would use on the worker."""
         status = worker.state.models.get(model)
-        return not status.queued if status is not None else worker.queue_depth <= worker.awaiting_fetch
+        return not status.queued if status is not None else not _lacks_slots(worker)
 
     def _unconfirmed_on(self, worker: Candidate, now: float) -> list[Replica]:
         """Return the replica of each request that was given to the worker and is not in its reports yet."""
@@ -258,3 +259,14 @@ class IdleCapacity:
             arrived = {each.decision_id for each in outcomes}
             if left := {name: each for name, each in sent.items() if name not in arrived and each[1] >= made_before}:
                 self._unconfirmed[node_id] = left
+
+
+def _lacks_slots(worker: Candidate) -> bool:
+    """Return whether requests wait for a slot on the worker. Those that wait for a download or a start lose nothing to another load."""
+    if not worker.queue_depth:
+        return False
+    loading = [each for each in worker.statuses if not each.is_ready]
+    awaiting_load = sum([each.queued + worker.reserved.count_for(each.replica) for each in loading])
+    if loading and worker.state.busy_slots < worker.state.slots:
+        awaiting_load += unattributed_queue(worker)
+    return worker.queue_depth > awaiting_load
