@@ -88,6 +88,12 @@ class JobDispatcher:
             if serving := [each for each in self.cache.serving(residency.model) if each.replica != residency.replica]:
                 self._move(job, least_busy(serving), now)
 
+    def move_running(self, job: Job, target: Residency, now: float) -> None:
+        """Put a running job in the queue of another replica. Raises EngineFailed if its model has crashed, or Preempted."""
+        self._return_to_queue(job, now)
+        self._move(job, target, now)
+        self.advance(now)
+
     def _movable(self, residency: Residency) -> list[Job]:
         holders = [self.holders.get(lease) for lease in residency.leases if not lease.is_running]
         return sorted([each for each in holders if isinstance(each, Job) and not each.has_begun], key=arrival_order)
@@ -214,12 +220,8 @@ class JobDispatcher:
         With `lacks_cache`, it waits until another job has freed some KV cache; see `CacheWaits.wait` for `needs_restart`.
         With `is_parked`, it waits until its model may restart. With `agent_wait`, it waits for other jobs' end.
         """
-        _check_running(job)
+        self._return_to_queue(job, now)
         slots = self.slots
-        if job.charged_s and job.granted_at is not None:
-            slots.queue.settle(job, now - job.granted_at)
-        self.cache.pause(job.lease)
-        slots.requeue(job, now)
         if lacks_cache:
             slots.waits.wait(job, needs_restart=needs_restart)
         else:
@@ -229,6 +231,13 @@ class JobDispatcher:
         if agent_wait is not None:
             slots.waits.agents[job] = agent_wait
         self.advance(now)
+
+    def _return_to_queue(self, job: Job, now: float) -> None:
+        _check_running(job)
+        if job.charged_s and job.granted_at is not None:
+            self.slots.queue.settle(job, now - job.granted_at)
+        self.cache.pause(job.lease)
+        self.slots.requeue(job, now)
 
     def restart_for(self, job: Job, now: float, cause: Cause, *, is_for_cache: bool = False) -> None:
         """Put a running job back in the queue, and restart its model once the other running jobs have ended or paused. See `requeue`."""

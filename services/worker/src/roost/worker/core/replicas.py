@@ -1,4 +1,4 @@
-"""Find the replica for a request or load command that names none, or one that the worker lacks. Schedulers make the real choice."""
+"""Find the replica for a request or load command that names none, or a missing or silent one. Schedulers make the real choice."""
 
 from collections.abc import Callable, Sequence
 
@@ -7,7 +7,7 @@ from roost.cluster.model_spec import ModelSpec
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.model_cache import ModelCache
-from roost.worker.core.cache.residency import Residency
+from roost.worker.core.cache.residency import Residency, Stage
 
 FindConversation = Callable[[Sequence[Replica]], Replica | None]
 """Returns which of some replicas has a request's conversation, or None."""
@@ -20,7 +20,8 @@ def replica_for(
     if number <= 1 and not cache.has_replicas:
         return Replica(spec.name)
     named = Replica(spec.name, number or 1)
-    if number and (cache.find(named) is not CacheResult.COLD_START or (may_start and can_start(cache, spec, named))):
+    is_silent = (resident := cache.get(named)) is not None and resident.silent_since > 0
+    if number and not is_silent and (cache.find(named) is not CacheResult.COLD_START or (may_start and can_start(cache, spec, named))):
         return named
     serving = cache.serving(spec.name)
     if len(serving) > 1 and find_conversation is not None and (holder := find_conversation([each.replica for each in serving])):
@@ -36,6 +37,18 @@ def can_start(cache: ModelCache, spec: ModelSpec, replica: Replica) -> bool:
     if replica.number == 1 and cache.replicas_of(spec.name) in ([], [replica]):
         return True
     return spec.can_replicate and cache.fits_beside_pinned(replica, Holding(spec.memory_bytes, spec.footprint))
+
+
+def restarting_sibling(cache: ModelCache, residency: Residency) -> Residency | None:
+    """Return another replica of the model that is starting or about to restart. This one should not restart until that is ready."""
+    for other in (*cache.waiting, *cache.resident) if cache.has_replicas else ():
+        if other.model != residency.model or other.replica == residency.replica:
+            continue
+        awaits_memory = other.stage is Stage.WAITING and other.is_restart
+        is_due = other.stage is Stage.READY and other.is_outdated and not other.is_replaced
+        if other.stage is Stage.LOADING or awaits_memory or is_due:
+            return other
+    return None
 
 
 def least_busy(replicas: Sequence[Residency]) -> Residency:

@@ -73,7 +73,11 @@ class TimeEstimates:
         """Return what is left of a load or a wake-up. One that is late is expected to take as much longer again."""
         usual_s = self.start_s(residency)
         elapsed_s = now - residency.load_started_at
-        return RemainingStart(abs(usual_s - elapsed_s), is_overdue=elapsed_s > OVERDUE_LOADS * usual_s + MIN_OVERDUE_S)
+        return RemainingStart(abs(usual_s - elapsed_s), is_overdue=elapsed_s > self.overdue_start_s(residency))
+
+    def overdue_start_s(self, residency: Residency) -> float:
+        """Return the age at which a load or a wake-up is overdue."""
+        return OVERDUE_LOADS * self.start_s(residency) + MIN_OVERDUE_S
 
     def step_s(self, name: str) -> float:
         """Return how long one step of an agent is likely to take."""

@@ -34,7 +34,7 @@ from roost.worker.core.agent_tasks import PLAIN_STEP, SwapCost, TaskStep, TaskTr
 from roost.worker.core.cache.budget import RemedyOf
 from roost.worker.core.cache.eviction import EVICTIONS
 from roost.worker.core.cache.model_cache import PROTECT_S, ModelCache
-from roost.worker.core.cache.residency import Cause, Stage
+from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.concurrency import CPU_SLOTS
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order
@@ -51,7 +51,7 @@ from roost.worker.core.memory.sizer import SizedModels
 from roost.worker.core.memory.spare_process import SpareProcessPolicy
 from roost.worker.core.memory.tool_calls import ToolCallGrowth
 from roost.worker.core.outbox import CoreOutbox, Outcomes
-from roost.worker.core.replicas import replica_for
+from roost.worker.core.replicas import least_busy, replica_for, restarting_sibling
 from roost.worker.core.reporting.conversations import ConversationTracker, KvInventory
 from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.core.reporting.failures import ModelFailures
@@ -282,6 +282,23 @@ class WorkerCore:
         crashed, or Preempted.
         """
         self._dispatcher.restart_for(job, now, cause)
+
+    def move(self, job: Job, target: Residency, now: float) -> None:
+        """Queue a running request that has no output at another replica. Follow its grant with `begin_turn`. Raises as `restart_for`."""
+        self._withdraw_turn(job, now)
+        self._dispatcher.move_running(job, target, now)
+
+    def serving_sibling(self, job: Job) -> Residency | None:
+        """Return the least busy of the model's other replicas that could run a request as they are."""
+        siblings = [each for each in self.cache.serving(job.model) if each.replica != job.replica]
+        large_enough = [each for each in siblings if each.can_hold(job.lease.need.required)]
+        return least_busy(large_enough) if large_enough else None
+
+    def awaited_sibling(self, residency: Residency, now: float) -> Residency | None:
+        """Return the replica whose turn to restart comes before this one's. A start that is overdue has lost its turn."""
+        sibling = restarting_sibling(self.cache, residency)
+        is_overdue = sibling is not None and sibling.stage is Stage.LOADING and self.expected.remaining_start(sibling, now).is_overdue
+        return None if is_overdue else sibling
 
     def set_must_finish(self, job: Job, now: float, *, must_finish: bool) -> None:
         """Keep a background request from being stopped for other work, or allow that again."""

@@ -3,6 +3,7 @@
 from roost.worker.engines.interface import Events, Resume, ServerLoad
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.watch import ServerWatch
 
 
 class WrappedModel:
@@ -23,6 +24,10 @@ class WrappedModel:
     def is_open(self) -> bool:
         """Whether the model has not been closed."""
         return self._upstream.is_open
+
+    @property
+    def watch(self) -> ServerWatch:
+        return self._upstream.watch
 
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         return self._upstream.forward(request, request_id, resume)

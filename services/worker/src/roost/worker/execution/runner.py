@@ -148,7 +148,7 @@ class RequestRunner:
         job, request_id = run.job, run.request.request_id
         if isinstance(error, EngineFailed):
             residency = job.lease.residency
-            error.has_other_replica = error.is_model_lost and self._core.cache.has_serving_sibling(residency)
+            error.has_other_replica |= error.is_model_lost and self._core.cache.has_serving_sibling(residency)
             if not error.has_other_replica:
                 self._core.failures.request_failed(job.model if error.is_model_lost else run.spec.name, request_id, error, self._clock())
             if error.is_model_lost:

@@ -7,6 +7,7 @@ from roost.cluster.errors import (
     HandedOver,
 )
 from roost.cluster.prefix import MIN_SAVED_TOKENS
+from roost.cluster.replica import log_fields
 from roost.cluster.worker_state import PromptCacheUse
 from roost.infra.telemetry.logs import get_logger
 from roost.relay.prompt_reuse import PromptReuse
@@ -57,15 +58,17 @@ class StreamRecorder:
             self._metrics.prefilled(job.model, reuse.reused, reuse.recomputed)
 
     def handle_stall(self, request: GenerationRequest, job: Job, progress: RequestProgress, stall: Stalled) -> None:
-        """Report a hung engine to the schedulers.
+        """Report a hung engine to the schedulers, unless another replica here serves its model.
 
-        If the request can fail over, raise HandedOver so that its client tries another worker.
+        If the request can fail over, raise EngineFailed so that its client resumes it on that replica, or else HandedOver.
         """
-        log.warning("engine_silent", model=job.model, why=stall.why, request_id=request.request_id)
-        self._core.failures.stalled(job.model, EngineFailed(job.model, stall.why), self._clock())
-        self._driver.dispatch()
+        log.warning("engine_silent", **log_fields(job.replica), why=stall.why, request_id=request.request_id)
+        error = EngineFailed(job.model, stall.why, has_other_replica=self._core.cache.has_serving_sibling(job.lease.residency))
+        if not error.has_other_replica:
+            self._core.failures.stalled(job.model, error, self._clock())
+            self._driver.dispatch()
         if request.can_fail_over_on_stall and progress.is_plain_text:
-            raise HandedOver(self._core.node_id)
+            raise error if error.has_other_replica and progress.tokens else HandedOver(self._core.node_id)
 
     def count_chunk(self, request: GenerationRequest, job: Job, progress: RequestProgress, chunk: HttpChunk) -> HttpChunk:
         """Record the tokens in a chunk of a forwarded response, and return the chunk."""

@@ -1,12 +1,15 @@
 """Let one model at a time start, sleep, wake or stop on each GPU.
 
 vLLM and SGLang size their KV cache from how a GPU's free memory changes while they start, so another process's change misleads them.
+A start that is overdue goes on, but gives up its turn. It and the changes beside it are then marked, so that no size is learned from them.
 """
 
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
+
+from roost.worker.core.cache.residency import Residency
 
 
 class GpuTurns:
@@ -14,16 +17,26 @@ class GpuTurns:
 
     def __init__(self) -> None:
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._changing: dict[Residency, frozenset[int]] = {}  # with their GPUs
 
     @property
     def is_busy(self) -> bool:
         """Whether a model is starting, going to sleep, waking or stopping on any GPU."""
-        return any(lock.locked() for lock in self._locks.values())
+        return any(self._changing.values()) or any(lock.locked() for lock in self._locks.values())
 
     @asynccontextmanager
-    async def take(self, cards: Iterable[int]) -> AsyncIterator[None]:
-        """Wait for the GPUs with these indexes, and keep other models' changes off them during the block."""
-        async with AsyncExitStack() as held:
-            for card in sorted(cards):  # a fixed order rules out deadlock
-                await held.enter_async_context(self._locks[card])
+    async def take(self, residency: Residency, cards: Iterable[int], overdue_s: float | None = None) -> AsyncIterator[None]:
+        """Wait for the GPUs with these indexes, and keep other models' changes off them during the block, or for `overdue_s` of it."""
+        own = frozenset(cards)
+        with ExitStack() as locks, ExitStack() as cleanup:
+            for card in sorted(own):  # a fixed order rules out deadlock
+                await self._locks[card].acquire()
+                locks.callback(self._locks[card].release)
+            for other, others_cards in self._changing.items():
+                if own & others_cards:
+                    other.has_shared_turn = residency.has_shared_turn = True
+            self._changing[residency] = own
+            cleanup.callback(self._changing.pop, residency)
+            if own and overdue_s is not None:
+                cleanup.callback(asyncio.get_running_loop().call_later(overdue_s, locks.close).cancel)
             yield

@@ -22,6 +22,7 @@ from roost.worker.engines import boundary
 from roost.worker.engines.interface import Adoptable, Engine, LoadedModel, MayUseSpare, OwnsCache, Sleepable, UnloadFailed
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.sizes import ReportsSizes, SizesExceedLimits
+from roost.worker.engines.upstream.watch import ServerWatch, Watched
 from roost.worker.gpu.devices import WITHOUT_GPUS
 from roost.worker.gpu.shares import on_unified_memory
 from roost.worker.hosting.device_checks import DeviceChecks, ObservedDevice
@@ -45,6 +46,7 @@ from roost.worker.tasks import task_scope, until
 CLOSE_TIMEOUT_S = MAX_UNLOAD_SAVE_S + 10.0  # killing a child process takes milliseconds. An external engine has its own limits
 UNLOAD_RETRY_S = 10.0
 FILE_CHECK_S = 0.5
+SILENCE_CHECK_S = 0.25
 OTHER_WEIGHTS = Cause("changed", "its name now stands for other weights")
 
 log = get_logger()
@@ -332,7 +334,8 @@ class ModelHost:
         cards = residency.footprint.cards if residency.footprint else ()
         if self._shares_ram and spec.engine in (COMMAND, LLAMA_SERVER) and spec.gpus != 0:
             cards = (0,)
-        async with self._turns.take(cards):
+        overdue_s = self._core.expected.overdue_start_s(residency) if cards and is_start else None
+        async with self._turns.take(residency, cards, overdue_s):
             if cards and is_start:
                 residency.load_started_at = self._clock()
             yield
@@ -438,14 +441,25 @@ class ModelHost:
                 return
 
     async def _watch(self, model: LoadedModel, residency: Residency) -> str:
-        """Wait until a ready model is lost, and return why. Meanwhile, follow its server's load."""
-        if not isinstance(model, OwnsCache):
-            return await boundary.wait_lost(model, residency.model)
+        """Wait until a ready model is lost, and return why. Meanwhile, follow its server's load and silences."""
         async with task_scope() as tasks:
-            reading = tasks.create_task(self.server_loads.follow(model, residency), name=f"load of {residency.replica}")
+            following = []
+            if isinstance(model, OwnsCache):
+                following.append(tasks.create_task(self.server_loads.follow(model, residency), name=f"load of {residency.replica}"))
+            if isinstance(model, Watched):
+                following.append(tasks.create_task(self._follow_silence(model.watch, residency), name=f"health of {residency.replica}"))
             why = await boundary.wait_lost(model, residency.model)
-            reading.cancel()
+            for task in following:
+                task.cancel()
         return why
+
+    async def _follow_silence(self, watch: ServerWatch, residency: Residency) -> None:
+        """Until cancelled, keep a replica out of service whenever its server is silent and a sibling serves."""
+        while True:
+            self._core.lifecycle.set_silent(residency, self._clock(), is_silent=watch.is_silent)
+            watch.has_standby = residency.silent_since > 0
+            self._driver.dispatch()
+            await (asyncio.sleep(SILENCE_CHECK_S) if watch.is_silent else watch.wait_silent())
 
     async def _sleep_then_wake(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> bool:
         if self.gpus is None or self._tasks is None:

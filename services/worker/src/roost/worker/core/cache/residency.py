@@ -68,6 +68,8 @@ class Residency:
     is_restart: bool = False  # it replaces a running server, so it may take the GPUs of its model's other replicas
     displaced_siblings: tuple[Residency, ...] = ()  # those that must leave before it starts
     is_stuck: bool = False  # its last unload failed
+    silent_since: float = 0.0  # while its server sends nothing and a sibling serves in its place
+    has_shared_turn: bool = False  # another server changed its GPUs during its start, so that start says nothing about its size
     port: int = 0  # the fixed port that its server listens on, or 0
     last_use: int = 0
     queued_at: float = math.inf  # when a request or command asked for the load; infinite for a reload
@@ -147,7 +149,7 @@ class Residency:
     @property
     def is_serving(self) -> bool:
         """Whether a new request would wait for nothing but a slot."""
-        return self.stage is _READY and not (self.is_draining or self.is_outdated)
+        return self.stage is _READY and not (self.is_draining or self.is_outdated or self.silent_since)
 
     def __repr__(self) -> str:
         marks = f"{' pinned' if self.is_pinned else ''}{' draining' if self.is_draining else ''}"

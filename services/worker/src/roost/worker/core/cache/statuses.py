@@ -19,6 +19,7 @@ from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.slots import Slots
 from roost.worker.core.tiers import Tiers
 from roost.worker.core.time_estimates import TimeEstimates
+from roost.worker.core.timings import MIN_OVERDUE_S
 
 MIN_OVERLAP_S: Final = 0.02  # a caller can have its last token a moment before the worker has ended the request
 WorkOf = Callable[[Replica, float], tuple[ModelWork | None, float]]  # a model's work, and when time alone will have changed it
@@ -240,7 +241,10 @@ class Statuses:
         return False
 
     def _stuck_s(self, residency: Residency) -> float:
-        """Return how long overdue requests have held every slot that a ready model could use, or 0.0."""
+        """Return how long overdue requests have held every slot that a ready model could use, or how long it has been silent, or 0.0."""
+        if residency.silent_since:
+            self._recheck(self._now)
+            return MIN_OVERDUE_S + self._now - residency.silent_since
         holders = self._slots.holders_of(residency)
         if not holders:
             return 0.0

@@ -88,6 +88,17 @@ class ModelLifecycle:
         self._dispatcher.advance(now, effects)
         return bool(effects)
 
+    def set_silent(self, residency: Residency, now: float, *, is_silent: bool) -> None:
+        """Record whether a replica's server is silent. It then gets no request while a sibling serves, so repeat the call meanwhile."""
+        is_avoided = is_silent and residency.stage is Stage.READY and self._cache.has_serving_sibling(residency)
+        if is_avoided == bool(residency.silent_since):
+            return
+        residency.silent_since = now if is_avoided else 0.0
+        self._dispatcher.slots.mark_changed(residency.replica)
+        if is_avoided:
+            self._dispatcher.move_to_siblings(residency, now)
+        self._dispatcher.advance(now)
+
     def closed(self, residency: Residency, now: float) -> None:
         """Record that a model has finished unloading, and start the loads that were waiting for its memory."""
         self._count_eviction(residency, now)

@@ -59,6 +59,8 @@ class FreezeCheck:
         if (is_busy or self._may_be_asleep(now)) and not use.has_stopped_process:  # the others may spin while they wait for the stopped one
             self._busy_at = now
             self._watch.record_work()
+        if use.has_stopped_process and self._watch.has_request and now >= self._watch.excused_until():
+            self._watch.record_stall(is_midway=False)  # a request that is not streamed never stalls by itself
         self._use, self._sampled_at, self._is_visible = use, now, is_visible
 
     def _may_be_asleep(self, now: float) -> bool:

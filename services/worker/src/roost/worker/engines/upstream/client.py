@@ -182,6 +182,9 @@ class Call[P: StreamParser]:
                 self._stall_s = max(self._stall_s, watch.ttft.ttft_limit_s(len(self._http.body)))
             self.is_stalled, self._stalls, self._stall_s = True, self._stalls + 1, self._stall_s * STALL_BACKOFF
             self.exchange.wake()
+        elif watch.has_standby and watch.is_silent and not (self._stalls or self.has_output) and self.waiting_since < math.inf:
+            self.is_stalled, self._stalls = True, 1
+            self.exchange.wake()
 
     def result(self) -> tuple[int, Headers, bytes] | None:
         """Return the status, headers and body of a response that was not a stream, or None after a stream. Raises EngineFailed.
@@ -295,6 +298,8 @@ class UpstreamClient:
         for call in self.calls:
             call.check_timeouts(now, may_stall=may_stall)
         for key, call in list(self._parked.items()):
+            if call.exchange.buffered_bytes:
+                self.watch.record_late_response()
             if now - call.waiting_since >= (PARKED_S if _has_started(call) else self.server.timeout_s):
                 self._parked.pop(key).close()
         self._timer = self._loop.call_later(CHECK_S, self._check_timeouts) if self.calls or self._parked else None

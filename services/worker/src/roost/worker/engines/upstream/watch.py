@@ -5,7 +5,7 @@ import contextlib
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol, runtime_checkable
 
 import aiohttp
 
@@ -46,6 +46,9 @@ class ServerWatch:
         self._last_work_at = self._copied_at = -math.inf
         self._owed_since = math.inf
         self._has_stalled = False
+        self._silent_until = 0.0
+        self._went_silent = asyncio.Event()
+        self.has_standby = False  # the server is silent and another replica serves, so every call without output stalls; set by callers
         self.last_output_at = 0.0  # time of the model's last output; read-only for callers
         self.has_stalled_stream = False  # a stream has stopped midway since then; read-only for callers
         self._lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -59,6 +62,17 @@ class ServerWatch:
     def has_request(self) -> bool:
         """Whether any request waits on the server."""
         return bool(self._pending)
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether a request has stalled, with no sign of the engine since. After `timeout_s`, the server gets another chance."""
+        return self._now() < self._silent_until
+
+    async def wait_silent(self) -> None:
+        """Wait until `is_silent`."""
+        while not self.is_silent:
+            self._went_silent.clear()
+            await self._went_silent.wait()
 
     @property
     def why_lost(self) -> str:
@@ -136,6 +150,11 @@ class ServerWatch:
         """Record output of the model. Headers and errors are none, because a server's front end sends them without its engine."""
         self._last_activity_at = self.last_output_at = self._now()
         self._has_stalled = self.has_stalled_stream = False
+        self._silent_until = 0.0
+
+    def record_late_response(self) -> None:
+        """Record that the server has responded to a request whose caller had left."""
+        self._silent_until = 0.0
 
     def record_work(self) -> None:
         """Record that the server's processes are computing. A server with one thread responds to no probe meanwhile."""
@@ -145,10 +164,13 @@ class ServerWatch:
         """Record that a request has waited too long. `is_midway`: it had received output before."""
         self._has_stalled = True
         self.has_stalled_stream |= is_midway
+        self._silent_until = self._now() + self._server.timeout_s
+        self._went_silent.set()
 
     def clear_suspicion(self) -> None:
         """Record that the server has passed a probe of its engine. Its requests' own limits keep running."""
         self._has_stalled = self.has_stalled_stream = False
+        self._silent_until = 0.0
         if not self._pending:
             self._owed_since = math.inf
 
@@ -187,3 +209,11 @@ class ServerWatch:
                 return True
         except TimeoutError, aiohttp.ClientError:
             return False
+
+
+@runtime_checkable
+class Watched(Protocol):
+    """A loaded model whose server's signs of life are tracked."""
+
+    @property
+    def watch(self) -> ServerWatch: ...
