@@ -2,7 +2,7 @@
 #
 #     docker compose -f docker-compose.yml -f docker-compose.gpu.yml -f examples/gpu-vllm.compose.yml up --build --detach --wait
 #
-# vLLM's image uses CUDA 13, which needs NVIDIA's driver 580. For driver 575, set VLLM_TAG=v0.32.0-cu129.
+# vLLM's image uses CUDA 13, which needs NVIDIA's driver 580. For driver 575, set VLLM_TAG to a tag that ends with -cu129.
 # This image has never been built or run.
 x-catalogue: &catalogue
   type: bind

@@ -1,8 +1,7 @@
 # A Roost worker inside vLLM's own image, which has the CUDA libraries and compilers that vLLM needs. Build it from the repository's root:
 #
 #     docker build --file deploy/docker/vllm.Dockerfile --tag roost-worker:vllm .
-# Another version runs too, but gets no spare process, so its swaps are slower.
-ARG VLLM_TAG=v0.32.0
+ARG VLLM_TAG=v0.36.0
 FROM vllm/vllm-openai:${VLLM_TAG}
 USER 0
 # Roost gets its own Python and virtual environment, because vLLM's Python is older and their pins conflict.

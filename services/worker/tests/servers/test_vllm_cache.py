@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import re
 import signal
 from pathlib import Path
 
@@ -19,7 +18,7 @@ from roost.cluster.decision import Tenant
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, ModelSpec
 from roost.worker.control.model_sizes import ModelSizes
-from roost.worker.engines.command.vllm import cache_server, spare_child
+from roost.worker.engines.command.vllm import cache_server
 from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of
 from roost.worker.settings import WorkerSettings
 
@@ -204,8 +203,3 @@ async def test_models_with_different_block_sizes_all_use_lmcache_within_its_memo
 async def test_a_model_whose_block_size_needs_another_server_runs_without_if_that_has_no_memory(vllm):
     async with caching(vllm, with_blocks(vllm)) as running:
         assert [connector_of(await server_of(running, model)) is None for model in ("dense", "hybrid")] == [False, True]
-
-
-def test_the_vllm_of_the_image_gets_a_spare():
-    dockerfile = Path(__file__).parents[4] / "deploy/docker/vllm.Dockerfile"
-    assert re.search(r"ARG VLLM_TAG=v(.+)", dockerfile.read_text())[1].startswith(spare_child.VERSIONS)

@@ -160,6 +160,13 @@ async def test_a_program_without_a_spare_does_not_keep_another_from_one(vllm):
         assert await idle_spare(vllm) == (await server_of(running, "b"))["pid"]
 
 
+async def test_a_later_vllm_with_other_modules_gets_a_spare(tmp_path):
+    vllm = StandInVllm(tmp_path, "0.99.0")
+    vllm.fault("module_has_moved")
+    async with swapping(vllm) as running:
+        assert await method_of(running, "a") == "fork"
+
+
 async def test_a_key_that_a_wrapper_sets_stays(vllm):
     program = vllm.write_program(vllm.folder / "wrapper", f'#!/bin/sh\nexport VLLM_API_KEY=own\nexec {vllm.program} "$@"\n')
     async with swapping(vllm, program=program) as running:
@@ -168,10 +175,10 @@ async def test_a_key_that_a_wrapper_sets_stays(vllm):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["unknown_version", "import_initialises_cuda", "import_hangs"])
+@pytest.mark.parametrize("fault", ["import_fails", "import_initialises_cuda", "import_hangs"])
 async def test_a_vllm_that_cannot_have_a_spare_starts_plainly_and_is_reported_once(tmp_path, fault, monkeypatch):
     monkeypatch.setattr(startup, "STALL_S", 1.0 if fault == "import_hangs" else startup.STALL_S)
-    vllm = StandInVllm(tmp_path, "0.99.0" if fault == "unknown_version" else "0.32.1")
+    vllm = StandInVllm(tmp_path)
     vllm.fault(fault)
     with capture_logs() as logs:
         async with swapping(vllm) as running:

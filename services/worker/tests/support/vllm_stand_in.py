@@ -1,4 +1,4 @@
-"""A stand-in for an installation of vLLM 0.32 and LMCache, with only what a spare and the LMCache server touch.
+"""A stand-in for an installation of vLLM and LMCache, with only what a spare and the LMCache server touch.
 
 `StandInVllm` writes the packages and the `vllm` script, and their modules call `load`. As in vLLM's source, `vllm serve` spawns its engine
 unless a variable says otherwise, and the CPU platform overwrites that variable. The server is `stand_in_server.py`, whose responses show
@@ -171,12 +171,16 @@ def load(package, folder):
 
     class Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         def find_spec(self, name, *_):
+            if name == "vllm.v1.core" and has("module_has_moved"):
+                return None
             return importlib.machinery.ModuleSpec(name, self, is_package=True) if name.startswith(f"{package}.") else None
 
         def exec_module(self, module):
             vars(module).update(contents.get(module.__name__, {}))
             if module.__name__ == "vllm.v1.engine.core" and has("import_hangs"):  # a plain start of the stand-in does not import it
                 signal.raise_signal(signal.SIGSTOP)
+            if module.__name__ == "vllm.v1.engine.core" and has("import_fails"):
+                raise ModuleNotFoundError(name="a_dependency")
 
     sys.meta_path.append(Finder())
     if package == "uvicorn":

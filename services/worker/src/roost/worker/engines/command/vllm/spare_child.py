@@ -4,8 +4,8 @@
 2. It reads one line of JSON from it, with the server's arguments and API key.
 3. It runs vLLM's console script, SCRIPT, and lets vLLM fork its engine where that is safe.
 
-It runs as a script in vLLM's own Python, which lacks Roost. All that Roost assumes about vLLM's internals is in this file. Before adding
-a version to VERSIONS, run tests/real_servers/test_vllm*.py with it, and read each use of METHOD in its source.
+It runs as a script in vLLM's own Python, which lacks Roost. All that Roost assumes about vLLM's internals is in this file. It imports
+those modules that the installed version has. If the imports or a start from the spare fail, the worker starts vLLM plainly.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from importlib import import_module, metadata
 from multiprocessing import resource_tracker
 from pathlib import Path
 
-VERSIONS = ("0.32.",)
 KEY = "VLLM_API_KEY"
 KEY_TO_COME = "to-come"  # the value of KEY at the start. Any other was set by a wrapper script, and stays
 METHOD = "VLLM_WORKER_MULTIPROC_METHOD"
@@ -43,23 +42,31 @@ _NEEDS_SPAWN = (
 
 
 def preload() -> None:
-    """Import what a server's processes would import. Exit if that is not known to be safe."""
-    if not (version := metadata.version("vllm")).startswith(VERSIONS):
-        sys.exit(f"a spare needs vLLM {' or '.join(f'{each}x' for each in VERSIONS)}, and this is {version}")
+    """Import what a server's processes would import. Exit if that has touched a GPU."""
     gc.disable()
     for name in _MODULES:
-        import_module(name)
+        import_if_present(name)
     if (platform := import_module("vllm.platforms").current_platform).is_cpu():
-        import_module("vllm.v1.worker.cpu_worker")
+        import_if_present("vllm.v1.worker.cpu_worker")
         # A worker does this first of all. It scans every module, and fails on Numba's, which a fork inherits if LMCache is in use.
-        platform.register_triton_kernel_overrides()
-        platform.register_triton_kernel_overrides = lambda: None
+        if hasattr(platform, "register_triton_kernel_overrides"):
+            platform.register_triton_kernel_overrides()
+            platform.register_triton_kernel_overrides = lambda: None
     elif platform.is_cuda():
-        import_module("vllm.v1.worker.gpu_worker")
+        import_if_present("vllm.v1.worker.gpu_worker")
     gc.freeze()  # or a collection would copy the pages that the forks share
     gc.enable()
     if has_touched_gpu():
         sys.exit("importing vLLM has initialised the GPU, so a spare would hold GPU memory")
+
+
+def import_if_present(name: str) -> None:
+    """Import a module, unless this version lacks it. One that exists and cannot be imported is an error."""
+    try:
+        import_module(name)
+    except ModuleNotFoundError as error:
+        if not f"{name}.".startswith(f"{error.name}."):
+            raise
 
 
 def has_touched_gpu() -> bool:
