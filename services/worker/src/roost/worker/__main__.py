@@ -76,7 +76,7 @@ def _device_fields(state: WorkerState) -> dict[str, str]:
     """Return the device that models will use, and the step to a better one if there is any."""
     fields = {"device": describe_device(GpuStatus(state.gpu_state, state.gpu_names, state.gpu_problem))}
     if state.gpu_state == GPU_NEEDS_BUILD:
-        fields["fix"] = "run `roost install-gpu`; in a container, use the CUDA image"
+        fields["fix"] = "for GGUF models, run `roost install-gpu`; in a container, use the CUDA image"
     elif state.gpu_state == GPU_LOST:
         fields["fix"] = remedy_for(state.gpu_problem)
     return fields

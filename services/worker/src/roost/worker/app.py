@@ -12,7 +12,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from roost.cluster.catalogue import Catalogue
-from roost.cluster.gpu_status import GPU_LOST, GPU_OFF, GpuStatus
+from roost.cluster.gpu_status import GPU_LOST, GPU_NEEDS_BUILD, GPU_OFF, GpuStatus
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.cluster.models.builtin_models import marked_builtin_catalogue
 from roost.cluster.readiness import READY, READY_SERVICE
@@ -123,7 +123,10 @@ async def _gpus(settings: WorkerSettings, catalogue: Catalogue) -> AsyncIterator
     """Discover the worker's GPUs. Yield the GPUs and their memory monitor, which is None if no GPU has dedicated memory."""
     always_probes = settings.models is not None and any(spec.engine in (LLAMA_SERVER, COMMAND) for spec in catalogue)
     gpus = await find_gpus(os.environ, always_probes=always_probes) if settings.gpu_share else FoundGpus(status=GpuStatus(GPU_OFF))
-    if gpus.problem and gpus.status.state != GPU_LOST:  # GpuHealth logs that
+    engines = {spec.engine for spec in catalogue if not spec.is_builtin}
+    has_only_other_servers = COMMAND in engines and LLAMA_SERVER not in engines
+    is_harmless = gpus.status.state == GPU_NEEDS_BUILD and gpus.reader is not None and has_only_other_servers
+    if gpus.problem and gpus.status.state != GPU_LOST and not is_harmless:  # GpuHealth logs a loss
         log.warning("gpu_not_used", why=gpus.problem)
     if gpus.reader is None:
         warn_of_excess(settings)
