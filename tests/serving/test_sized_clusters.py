@@ -28,7 +28,7 @@ def ask(http, model, words=1, headers=None, **fields):
     reply = http.post("/completions", json={"model": model, "prompt": "word " * words, "stream": False, **fields}, headers=headers)
     assert reply.status_code == 200, reply.text
     seen = json.loads(reply.json()["choices"][0]["text"])
-    return seen | {"fraction": float(dict(pairwise(seen["argv"]))["--gpu-memory-utilization"])}
+    return seen | {"fraction": float(dict(pairwise(seen["argv"])).get("--gpu-memory-utilization", 1))}  # a whole GPU has none
 
 
 @contextmanager
@@ -62,7 +62,7 @@ def two_workers(folder, monkeypatch, plane, names):
 def test_models_take_whole_cards_if_the_cluster_has_one_for_each(tmp_path, monkeypatch, plane):
     with two_workers(tmp_path, monkeypatch, plane, "ab") as (cluster, http):
         eventually(lambda: all("server_sizing_changed" in cluster.log(each) for each in cluster.workers))
-        assert [ask(http, name)["fraction"] for name in "ab"] == [0.9, 0.9]
+        assert [ask(http, name)["fraction"] for name in "ab"] == [1, 1]
 
 
 @pytest.mark.parametrize("plane", ["central", "gossip", "older"])

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.worker.recipes.layouts import GpuSpace, server_gpus
+from roost.worker.recipes.layouts import GpuSpace, pipeline_stages, server_gpus
 from roost.worker.recipes.llama_layout import ON_HOST, ON_ONE_GPU, DeviceUse, Layer, LlamaNeeds, Placement, device_uses, place
 
 HOST = DeviceUse(False, 40, 0, 7)
@@ -93,6 +93,22 @@ def test_a_placement_fits_counts_every_byte_and_holds_no_less_than_the_largest_g
 )
 def test_a_server_gets_the_fewest_gpus_that_are_a_power_of_2(size, cards, can_split, gpus):
     assert server_gpus(size, GpuSpace([1000] * cards, 50), can_split=can_split) == gpus
+
+
+@pytest.mark.parametrize(
+    ("size", "cards", "gpus"),
+    [(2000, [1000] * 3, 3), (2000, [1000] * 4, 4), (4500, [1000] * 7, 5), (9000, [1000] * 3, 3), (2000, [1000, 1000, 500], 2)],
+)
+def test_a_pipeline_uses_the_gpus_that_no_power_of_2_can(size, cards, gpus):
+    assert server_gpus(size, GpuSpace(cards, 50), can_split=True, can_pipeline=True) == gpus
+
+
+@pytest.mark.parametrize(
+    ("gpus", "heads", "kv_heads", "is_stated", "stages"),
+    [(4, 64, 8, False, 1), (3, 64, 8, True, 3), (6, 64, 8, False, 3), (8, 28, 4, False, 2), (3, 24, 8, True, 3), (3, 12, 12, True, 1)],
+)
+def test_each_stage_of_a_pipeline_divides_the_attention_heads(gpus, heads, kv_heads, is_stated, stages):
+    assert pipeline_stages(gpus, heads, kv_heads, is_stated=is_stated) == stages
 
 
 def test_gpus_that_cannot_work_together_get_whole_models_only():

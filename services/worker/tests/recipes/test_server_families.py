@@ -50,8 +50,8 @@ def model_of(config, weights_gb=16):
     return hub_model_of("vllm", "hf:some/model", {"config.json": json.dumps(LLAMA_8B | config).encode()}, weights_gb * GB)
 
 
-def recipe(config, *args, card_gb=80, cards=1, weights_gb=16):
-    entry = ModelSpec("m", "command", "hf:some/model", context_tokens=0, max_parallel=64, preset="vllm", args=args)
+def recipe(config, *args, card_gb=80, cards=1, weights_gb=16, preset="vllm"):
+    entry = ModelSpec("m", "command", "hf:some/model", context_tokens=0, max_parallel=64, preset=preset, args=args)
     facts = Facts(ram=ServerRam(0, MemoryUse(0)), model=model_of(config, weights_gb))
     return recipe_for(entry, facts, Machine(2000 * GB, 100 * GB, GpuSpace([card_gb * GB] * cards, 450_000_000)))
 
@@ -76,6 +76,10 @@ def recipe(config, *args, card_gb=80, cards=1, weights_gb=16):
         ("llama", PROMPT, "SmolLM2-Instruct", ("", "")),  # vllm-project/vllm#9304: its tokenizer lacks the parser's tokens
         ("llama", f"ipython <function={PROMPT}", "functionary", ("", "")),
         ("llama", f'ipython "parameters": dictionary{PROMPT}', "Llama-3.1-8B-Instruct", ("llama3_json", "")),
+        ("step3p7", f"<function={PROMPT}<think>", "Step-3.7-Flash", ("step3p5", "step3p5")),
+        ("minimax_m3_vl", "", "MiniMax-M3-NVFP4", ("minimax_m3", "minimax_m3")),
+        ("kimi_k3", "", "Kimi-K3", ("kimi_k3", "kimi_k3")),
+        ("mimo_v2_flash", "", "MiMo-V2-Flash", ("mimo", "")),
     ],
 )
 def test_the_template_decides_among_an_architectures_parsers(model_type, template, name, expected):
@@ -99,6 +103,39 @@ def test_an_embedder_of_a_chat_family_gets_no_parser():
 )
 def test_only_layers_with_full_attention_grow_with_the_context(config, kib):
     assert recipe(config).sizing.token_bytes == kib * 1024
+
+
+@pytest.mark.parametrize(
+    ("config", "kib"),
+    [({}, 128), (GEMMA_4, 80 + 0.8 * 800), (GEMMA_4 | {"model_type": "gemma3_text"}, 80 + 800), (QWEN_HYBRID, 1.9 * 64)],
+)
+def test_on_sglang_sliding_layers_and_recurrent_states_grow_with_the_context_too(config, kib):
+    assert recipe(config, preset="sglang").sizing.token_bytes == pytest.approx(kib * 1024, abs=1)
+
+
+@pytest.mark.parametrize(
+    ("config", "args"),
+    [
+        ({"model_type": "unheard_of"}, []),
+        ({"model_type": "unheard_of", "num_hidden_layers": None, "max_position_embeddings": None}, []),
+        ({}, ["--speculative-config", '{"method": "mtp"}']),
+        ({}, ["--quantization", "fp8"]),
+    ],
+)
+def test_a_model_that_cannot_be_calculated_starts_from_its_weights_and_can_grow(config, args):
+    sized = recipe(config, *args)
+    assert 16 * GB < sized.spec.footprint.gpu_bytes < 26 * GB
+    assert not sized.sizing.at(MAX_CONTEXT_TOKENS).size_bytes
+
+
+def test_a_context_that_an_override_lengthens_is_not_refused():
+    overridden = recipe({"max_position_embeddings": 32_768}, "--hf-overrides", '{"rope_parameters": {"rope_type": "yarn", "factor": 4}}')
+    assert min(overridden.spec.auto_size.context_limit, overridden.spec.auto_size.reachable_tokens) >= 131_072
+
+
+def test_nccls_buffers_are_reserved_beside_the_fraction():
+    spec = recipe({}, "-tp", "2", cards=2).spec
+    assert spec.footprint.gpu_bytes - spec.gpu_setup.reserved_bytes > 1.5 * GB
 
 
 def test_a_damaged_config_gives_a_size_within_the_card_or_none():

@@ -130,6 +130,8 @@ class GpuSetup:
     devices: tuple[str, ...] = ()  # the ids of the GPUs, once the worker has chosen them
     environment: tuple[tuple[str, str], ...] = ()  # the variables that hide all other GPUs
     fraction: float = 0.0  # the share of each GPU's memory that the server may reserve, 0.0-1.0
+    is_uncapped: bool = False  # vLLM has the GPUs to itself, so it gets no fraction and takes what it would take without Roost
+    stages: int = 1  # of the pipeline, for a server whose GPUs cannot all be tensor-parallel
     split: tuple[int, ...] = ()  # per GPU that the process sees: its share of the layers, or 0 not to use it
     is_retry: bool = False  # the previous start ran out of GPU memory, and more has been freed since
     is_unified: bool = False  # the GPU shares the host's memory

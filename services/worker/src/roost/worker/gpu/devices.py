@@ -18,7 +18,7 @@ CONTEXT_SHARE: Final = 0.1  # at most, of a small GPU
 MARGIN_BYTES: Final = 500_000_000  # left free, for fragmentation and buffers that grow with use
 MARGIN_SHARE: Final = 0.03  # at most
 HEADROOM: Final = 1.02  # added to a measurement, so that slow growth does not change the size at every step
-MAX_FRACTION: Final = 0.9  # of a GPU, for a server without a `size`; the rest is for what it allocates beyond its fraction
+MAX_FRACTION: Final = 0.9  # the highest that Roost chooses for a server; the rest of the GPU is for what it allocates beyond that
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,9 @@ from roost.worker.engines.command.command_line import counts_free_memory
 from roost.worker.engines.command.cpu_memory import cpu_fraction
 from roost.worker.gpu.devices import MAX_FRACTION, WITHOUT_GPUS
 
+# Without a fraction, vLLM takes this share of a GPU. If it can measure its cache, it takes all that is free but a margin instead.
+VLLM_DEFAULT_FRACTION: Final = 0.92
+VLLM_MARGIN_BYTES: Final = 2**30
 # SGLang refuses GPUs whose free memory differs by over 10%, although it sizes itself by the fullest one.
 _ALLOW_UNEVEN_GPUS: Final = ("SGLANG_ENABLE_TP_MEMORY_INBALANCE_CHECK", "0")
 
@@ -21,13 +24,18 @@ def with_share(spec: ModelSpec, setup: GpuSetup, free_bytes: int, *, is_whole: b
     """Adapt `setup`, whose fraction is of the GPUs' total memory, to the model's server.
 
     `free_bytes` is what the server will find free on its fullest GPU. `is_whole`: the model has no `size`, and takes whole GPUs.
+    vLLM stays uncapped only if its own choice is within its reservation, and has not just run out of memory.
     """
     if spec.engine == COMMAND and counts_free_memory(spec):
         size = spec.auto_size
         buffer_bytes = size.buffer_bytes // max(1, size.gpus) if size is not None and size.size_bytes else 0  # they are outside its share
         fraction = min(1.0, (setup.reserved_bytes - buffer_bytes) / max(1, free_bytes))
         setup = replace(setup, fraction=fraction, environment=(*setup.environment, _ALLOW_UNEVEN_GPUS))
-    return replace(setup, fraction=min(MAX_FRACTION, setup.fraction)) if is_whole else setup
+    if not is_whole:
+        return setup
+    covers_default = setup.fraction >= VLLM_DEFAULT_FRACTION and setup.reserved_bytes >= free_bytes - VLLM_MARGIN_BYTES
+    is_uncapped = setup.is_uncapped and covers_default and not setup.is_retry
+    return replace(setup, fraction=min(MAX_FRACTION, setup.fraction), is_uncapped=is_uncapped)
 
 
 def on_unified_memory(spec: ModelSpec, size_bytes: int) -> ModelSpec:

@@ -12,14 +12,16 @@ from roost.cluster.memory.pools import Footprint
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, GpuSetup, ModelSpec
 from roost.cluster.models.gpu_flags import GpuFlags, gpu_flags_of, parallel_flags_of
 from roost.infra.gguf.header import BadGguf
-from roost.worker.engines.command.command_line import preset_of, reserves_gpu_memory
+from roost.worker.engines.command.command_line import counts_free_memory, preset_of, reserves_gpu_memory, server_kind
 from roost.worker.engines.gguf.memory import ALL_LAYERS
 from roost.worker.engines.gguf.settings import stated_layers
+from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES, stated_fraction
 from roost.worker.gpu.devices import HEADROOM, VARIABLES
 from roost.worker.recipes.facts import Facts, GpuHistory
 from roost.worker.recipes.gpu_needs import llama_needs
-from roost.worker.recipes.layouts import GpuSpace, server_gpus
+from roost.worker.recipes.layouts import GpuSpace, pipeline_stages, server_gpus
 from roost.worker.recipes.llama_layout import ON_HOST, LlamaNeeds, Placement, device_uses, place, spread
+from roost.worker.recipes.servers.sizing import BUFFER_BYTES
 
 OOM_FACTOR: Final = 1.25  # at least, on the estimate of a model that ran out of GPU memory
 WITH_KV_CACHE: Final = 1.25  # times its weights, for the number of GPUs of a server that fills them
@@ -97,29 +99,59 @@ def _llama_layout(spec: ModelSpec, needs: LlamaNeeds, history: GpuHistory, space
 
 def _server_layout(spec: ModelSpec, facts: Facts, space: GpuSpace, size_bytes: int, *, is_whole: bool) -> tuple[Footprint, GpuSetup]:
     history, flags = facts.gpu, _own_flags(spec)
-    started = history.started
+    started, (_, fraction) = history.started, stated_fraction(spec)
     if started and started.footprint and started.gpu_setup:
         gpus, weights = started.footprint.gpus, started.gpu_setup.reserved_bytes
     else:
         heads = 0 if facts.model is None else facts.model.heads
         gpus = spec.gpus or _gpu_count(spec, flags, space, round(size_bytes * (WITH_KV_CACHE if is_whole else 1)), heads)
         weights = -(-size_bytes // gpus)
-        if is_whole or not weights:
-            weights = max(weights, space.capacity_of(gpus) - space.context_bytes)
+        if fraction and space.capacity_of(gpus) > space.context_bytes:
+            weights = _fraction_bytes(spec, fraction, space, gpus)
+        elif is_whole or not weights:
+            weights = max(weights, space.whole_bytes(gpus) - space.context_bytes)
         if flags.may_spill and space.capacity_of(gpus) > space.context_bytes:
             weights = min(weights, space.capacity_of(gpus) - space.context_bytes)
     estimate, capacity = weights + space.context_bytes, space.capacity_of(gpus)
+    outside_bytes = space.beside_fraction(gpus) if server_kind(spec) in PRESETS_WITH_FAMILIES else 0
+    if fraction and counts_free_memory(spec):  # SGLang's activations
+        outside_bytes += BUFFER_BYTES
+    if fraction and not is_whole:  # its `size` may be larger
+        outside_bytes = max(outside_bytes, spec.size_bytes // gpus - weights)
+    estimate = max(estimate, min(space.whole_bytes(gpus), estimate + outside_bytes))
     gpu_bytes = max(estimate, min(capacity, round(history.factor * estimate)))  # a correction alone must not rule the model out
     if (key := Placement((0,) * gpus)) in history.measured and (not is_whole or weights == history.reserved_bytes):
         # What it took under another limit says nothing. A peak within the margin fits, since that is what the margin is for.
         is_within = max(history.measured[key][0]) <= HEADROOM * (capacity + space.margin_bytes) + 1
         corrected = max(_corrected(history, key, [gpu_bytes] * gpus))
         gpu_bytes = min(corrected, capacity if history.measured[key][1] else max(capacity, gpu_bytes)) if is_within else corrected
+    if fraction:  # the server may fill it later
+        gpu_bytes = max(gpu_bytes, estimate)
     host_bytes = 0
     if flags.may_spill and capacity:
         gpu_bytes = min(gpu_bytes, capacity)  # an uneven split may put more on a larger GPU
         host_bytes = max(0, size_bytes - gpus * weights)
-    return Footprint(gpus, gpu_bytes, host_bytes), GpuSetup(reserved_bytes=weights)
+    # A sleeper's neighbours need space, and a start that shows an estimate's error needs a known limit.
+    needs_limit = bool(fraction or spec.options.get("sleep") or facts.findings.needs_whole)
+    is_uncapped = is_whole and spec.preset == "vllm" and not (spec.command or needs_limit)
+    setup = GpuSetup(reserved_bytes=weights, is_uncapped=is_uncapped, stages=_stages(spec, facts, flags, gpus))
+    return Footprint(gpus, gpu_bytes, host_bytes), setup
+
+
+def _fraction_bytes(spec: ModelSpec, fraction: float, space: GpuSpace, gpus: int) -> int:
+    """Return the bytes of each GPU that a stated fraction means: what the server would take if it were alone on the largest GPUs."""
+    capacity = space.capacity_of(gpus)
+    base_bytes = capacity + space.margin_bytes - space.context_bytes if counts_free_memory(spec) else space.total_of(gpus)
+    return min(round(fraction * base_bytes), capacity - space.context_bytes)
+
+
+def _stages(spec: ModelSpec, facts: Facts, flags: GpuFlags, gpus: int) -> int:
+    if spec.command or flags.gpus or not preset_of(spec).can_split:
+        return 1
+    model = facts.model
+    heads = 0 if model is None else model.heads
+    kv_heads = 0 if model is None or model.shape is None else model.shape.kv_heads
+    return pipeline_stages(gpus, heads, kv_heads, is_stated=bool(spec.gpus))
 
 
 def _gpu_count(spec: ModelSpec, flags: GpuFlags, space: GpuSpace, size_bytes: int, heads: int) -> int:
@@ -127,18 +159,25 @@ def _gpu_count(spec: ModelSpec, flags: GpuFlags, space: GpuSpace, size_bytes: in
     if spec.auto_size is not None:
         return spec.auto_size.gpus
     if not flags.is_llama:
-        by_size = server_gpus(size_bytes, space, can_split=preset_of(spec).can_split)
-        by_size = math.gcd(by_size, heads)  # tensor parallelism divides the attention heads
-        if spec.command or not flags.gpus or flags.has_tensor_size:
-            return flags.gpus or by_size
-        # The preset divides each copy's weights, as far as a pipeline does not.
-        return flags.gpus * max(1, min(by_size // flags.stages, space.max_gpus // flags.gpus))
+        return _parallel_gpus(spec, flags, space, size_bytes, heads)
     if flags.wants_all or not (size_bytes or flags.gpus or flags.is_single):
         return space.max_gpus
     if flags.gpus or flags.is_single:
         return min(max(1, flags.gpus), space.max_gpus)
     fitting = (gpus for gpus in range(1, space.max_gpus) if size_bytes <= gpus * (space.capacity_of(gpus) - space.context_bytes))
     return next(fitting, space.max_gpus)
+
+
+def _parallel_gpus(spec: ModelSpec, flags: GpuFlags, space: GpuSpace, size_bytes: int, heads: int) -> int:
+    """Return how many GPUs a server other than llama.cpp gets."""
+    can_split = preset_of(spec).can_split
+    if not (spec.command or flags.gpus):
+        return server_gpus(size_bytes, space, can_split=can_split, can_pipeline=True)
+    by_size = math.gcd(server_gpus(size_bytes, space, can_split=can_split), heads)  # tensor parallelism divides the attention heads
+    if spec.command or flags.has_tensor_size:
+        return flags.gpus or by_size
+    # The preset divides each copy's weights, as far as a pipeline does not.
+    return flags.gpus * max(1, min(by_size // flags.stages, space.max_gpus // flags.gpus))
 
 
 def _corrected(history: GpuHistory, placement: Placement, estimates: list[int]) -> list[int]:

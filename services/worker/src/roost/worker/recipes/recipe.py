@@ -9,7 +9,7 @@ from roost.worker.core.cache.residency import Cause
 from roost.worker.engines.command.command_line import reserves_gpu_memory, reserves_ram
 from roost.worker.engines.command.families.parsers import TOOL_FLAG
 from roost.worker.engines.gguf.pooling import pooling_of
-from roost.worker.engines.server_flags import has_flag
+from roost.worker.engines.server_flags import has_flag, makes_pooling_model, stated_fraction
 from roost.worker.recipes.facts import NO_FINDINGS, Facts, Machine, ServerRam
 from roost.worker.recipes.gpu_placement import place_on_gpus, uses_gpu
 from roost.worker.recipes.layouts import GpuSpace
@@ -24,7 +24,7 @@ class ModelRecipe:
 
     - `spec`: what its engine gets: the settings, context, memory and placement.
     - `allowed_bytes`: the RAM that its server may take. Measurements do not count, or each start would shift the next one's limit.
-    - `takes_whole_gpus`: its server reserves memory up front, and has no `size`.
+    - `takes_whole_gpus`: its server reserves memory up front, and has no `size` or fraction.
     - `lacks_gpu`: it would use a GPU, but the worker has lost them all. It runs on the CPU if it may.
     - `sizing`: the sizes that its vLLM or SGLang server could have.
     """
@@ -86,7 +86,8 @@ def _recipe_with(spec: ModelSpec, entry: ModelSpec, facts: Facts, machine: Machi
     if machine.lost_gpus:  # they have no capacity, so they are the last ones
         space = replace(space, capacities=space.capacities[: max(1, len(space.capacities) - machine.lost_gpus)])
     spec = _on_gpus(spec, facts, machine, space, is_whole=is_whole)
-    return ModelRecipe(entry, facts, spec, allowed_bytes, is_whole, lacks_gpu=is_gpu_lost)
+    takes_whole_gpus = is_whole and not stated_fraction(spec)[1]
+    return ModelRecipe(entry, facts, spec, allowed_bytes, takes_whole_gpus, lacks_gpu=is_gpu_lost)
 
 
 def settings_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelSpec:
@@ -103,7 +104,8 @@ def settings_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelSpec:
 def _with_server_settings(spec: ModelSpec, facts: Facts) -> ModelSpec:
     findings = facts.findings
     is_stated = has_flag(spec.args, TOOL_FLAG, "--no-enable-auto-tool-choice", "--config", "--chat-template", "--skip-tokenizer-init")
-    parser = "" if facts.model is None or is_stated or findings.lacks_tool_parser else facts.model.parsers.tools
+    needs_none = is_stated or findings.lacks_tool_parser or makes_pooling_model(spec.args)
+    parser = "" if facts.model is None or needs_none else facts.model.parsers.tools
     max_parallel = min(spec.max_parallel, findings.max_batch or spec.max_parallel)
     return replace(spec, tool_parser=parser, lacks_priorities=findings.lacks_priorities, max_parallel=max_parallel)
 

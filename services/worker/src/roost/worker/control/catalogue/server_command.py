@@ -12,8 +12,9 @@ from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import format_size
 from roost.worker.engines.command.command_line import preset_of, preset_parts, revision_of
 from roost.worker.engines.command.families.parsers import REASONING_FLAG, TOOL_FLAG
-from roost.worker.engines.server_flags import has_flag
+from roost.worker.engines.server_flags import has_flag, stated_fraction
 from roost.worker.recipes.recipe import ModelRecipe
+from roost.worker.recipes.servers.sizing import memory_flag
 
 _PUBLIC_FLAGS: Final = ("--gpu-memory-utilization", "--mem-fraction-static", "--context-length", "--tp-size", "--max-running-requests")
 
@@ -22,7 +23,7 @@ def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
     """Yield each part of a vLLM or SGLang command, and its origin. What is chosen only at a start stays a placeholder."""
     spec = recipe.spec
     gpus = 0 if spec.footprint is None else spec.footprint.gpus
-    placed = replace(spec, gpu_setup=GpuSetup(devices=("",) * gpus))
+    placed = replace(spec, gpu_setup=replace(spec.gpu_setup or GpuSetup(), devices=("",) * gpus))
     is_on_hub = is_hub_repository(spec.source)
     values = {
         "{file}": shlex.quote(hub_file(spec.source).repository if is_on_hub else without_secrets(spec.source.removeprefix("path:"))),
@@ -61,18 +62,27 @@ def _origins(recipe: ModelRecipe, gpus: int) -> dict[str, str]:
 
 
 def _memory_origin(recipe: ModelRecipe, whole: str) -> str:
-    size, model = recipe.spec.auto_size, recipe.facts.model
+    size = recipe.spec.auto_size
+    if stated_fraction(recipe.entry)[1]:
+        return "the fraction in `args`"
     if recipe.entry.size_bytes:
         return "`size`"
     if size is not None and size.size_bytes:
         return f"{format_size(size.size_bytes)} for its weights and {size.cache_tokens:,} tokens, which grows on demand"
     if size is not None:
         return f"{whole}, since it has failed with less" if recipe.facts.findings.needs_whole else f"{whole}, as its requests need"
+    return f"{whole}, since {_why_unsized(recipe)}"
+
+
+def _why_unsized(recipe: ModelRecipe) -> str:
+    model = recipe.facts.model
     if model is None:
-        return f"{whole}, since its config.json has not been read"
-    if model.shape is None:
-        return f"{whole}, since Roost cannot size the architecture {model.model_type}"
-    return f"{whole}, since there is no need or no way to share"
+        return "its config.json has not been read"
+    if flag := memory_flag(recipe.entry):
+        return f"`args` have {flag}; set `size` to share"
+    if not model.weights_bytes:
+        return "the size of its weights is unknown; set `size` to share"
+    return "there is no need to share, or no memory left to share"
 
 
 def _public_args(spec: ModelSpec) -> list[str]:

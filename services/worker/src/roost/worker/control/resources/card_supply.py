@@ -26,7 +26,7 @@ ListPeers = Callable[[GetClusterStateRequest], Awaitable[Mapping[str, WorkerLoad
 
 
 class CardSupply:
-    """Keeps `Machine.has_spare_cards` current. A worker without GPUs counts as one card."""
+    """Keeps `Machine.has_spare_cards` current. A worker without GPUs counts as one card, and its smaller GPUs count as none."""
 
     def __init__(self, recipes: ModelRecipes, list_peers: ListPeers) -> None:
         self._recipes = recipes
@@ -44,7 +44,7 @@ class CardSupply:
         if self._wanted is None:
             is_sizable = any(self._recipes[name].facts.model is not None for name in self._recipes.catalogue.names)
             self._wanted = wanted_cards(self._recipes.catalogue, machine) if is_sizable else 0
-        lacking = max(0, self._wanted - (1 if machine.gpus is None else len(machine.gpus.capacities)))
+        lacking = max(0, self._wanted - (1 if machine.gpus is None else len(machine.gpus.whole_gpus(1))))
         has_spare_cards = lacking <= self._peer_cards
         if self._wanted and has_spare_cards != machine.has_spare_cards:
             get_logger().info("server_sizing_changed", shares=not has_spare_cards, wanted_cards=self._wanted, peer_cards=self._peer_cards)

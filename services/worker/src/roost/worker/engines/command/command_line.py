@@ -13,9 +13,10 @@ from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
 from roost.worker.engines.command.python_site.sitecustomize import KEY_FLAG, KEY_VARIABLE
 from roost.worker.engines.gguf.settings import checkpoint_spacing_of, checkpoints_of, host_override
-from roost.worker.engines.server_flags import adds_priorities, has_flag
+from roost.worker.engines.server_flags import adds_priorities, has_flag, stated_fraction
 
 DEFAULT_HOST: Final = "127.0.0.1"
+SAME_FRACTION: Final = 0.002  # two shares of a GPU that differ by less are the same
 PLACEHOLDERS: Final = (
     "host",
     "port",
@@ -189,7 +190,7 @@ def template_of(spec: ModelSpec) -> CommandLine:
     if spec.gpu_setup and spec.gpu_setup.host_experts:
         preset_words += ["--override-tensor", host_override(spec.gpu_setup.host_experts)]
     args, args_env = _adapt_args(spec)
-    command = [*(_with_key_variables(spec.command) or preset_words), *args, *_key_args(spec)]
+    command = [*(_with_key_variables(spec.command) or preset_words), *args, *_converted_fraction(spec), *_key_args(spec)]
     if "program" in options:
         command[:1] = [str(options["program"])]
     env = {key.removeprefix(_ENV): _as_text(value) for key, value in options.items() if key.startswith(_ENV)}
@@ -317,14 +318,31 @@ def missing_tool_switch(spec: ModelSpec) -> str:
 def _gpu_args(spec: ModelSpec) -> str:
     """Return the preset's arguments for its GPUs. Tensor parallelism gets those that the entry's own kinds of parallelism leave."""
     preset = preset_of(spec)
-    if not (spec.gpu_setup and spec.gpu_setup.devices):
+    setup = spec.gpu_setup
+    if not (setup and setup.devices):
         return ""
-    flags = parallel_flags_of(spec.args)
-    if not preset.can_split or not flags.gpus:
+    if not preset.can_split:
         return preset.gpu_args
+    flags = parallel_flags_of(spec.args)
+    tensor_flag, _, memory_args = preset.gpu_args.partition("{gpus}")
+    if setup.is_uncapped:
+        memory_args = ""
     if flags.has_tensor_size:
-        return preset.gpu_args.partition("{gpus}")[2]
-    return preset.gpu_args.replace("{gpus}", str(max(1, len(spec.gpu_setup.devices) // flags.gpus)))
+        return memory_args
+    if flags.gpus:
+        return f"{tensor_flag}{max(1, len(setup.devices) // flags.gpus)}{memory_args}"
+    if setup.stages > 1:
+        return f"{tensor_flag}{len(setup.devices) // setup.stages} --pipeline-parallel-size {setup.stages}{memory_args}"
+    return f"{tensor_flag}{{gpus}}{memory_args}"
+
+
+def _converted_fraction(spec: ModelSpec) -> list[str]:
+    """Return the arguments that replace the fraction in a preset's `args`, if that would mean another size on the chosen GPUs."""
+    flag, fraction = stated_fraction(spec)
+    setup = spec.gpu_setup
+    if not flag or spec.command or not (setup and setup.devices and setup.reserved_bytes):
+        return []
+    return [] if abs(setup.fraction - fraction) < SAME_FRACTION else [flag, "{gpu_fraction}"]
 
 
 def _adapt_args(spec: ModelSpec) -> tuple[list[str], dict[str, str]]:

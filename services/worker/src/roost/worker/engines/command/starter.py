@@ -169,6 +169,7 @@ class ServerStarter:
         connector, scope, spare = tuple[str, ...](), "", None
         if self.cache is not None and VllmSpeedup.LMCACHE in speedups and (scope := await self._scope(spec)):
             connector = await self.cache.server_for(spec.name).connector_arguments(launch)
+            arguments = (*arguments, *_cap_beside_lmcache(spec))
             clock.discount(clock.elapsed_s)
         began_at = time.monotonic()
         if self.spares is not None and VllmSpeedup.SPARE in speedups and (spare := await self.spares.take(without_key(launch))) is None:
@@ -225,6 +226,12 @@ class ServerStarter:
             await self.spares.drop()
         if self.cache is not None:
             await self.cache.close()
+
+
+def _cap_beside_lmcache(spec: ModelSpec) -> tuple[str, ...]:
+    """Return the arguments that leave GPU memory for LMCache's buffers, which an uncapped vLLM does not measure."""
+    setup = spec.gpu_setup
+    return ("--gpu-memory-utilization", str(setup.fraction)) if setup is not None and setup.is_uncapped else ()
 
 
 def _origin_of(use: SpareUse) -> str:

@@ -8,7 +8,7 @@ from typing import Final
 
 from roost.cluster.values import Table, table
 from roost.worker.engines.command.families.parsers import Parsers, parsers_for
-from roost.worker.engines.command.families.shape import CacheShape, cache_shape_of, count_of, text_config_of
+from roost.worker.engines.command.families.shape import CacheShape, cache_shape_of, context_of, count_of, text_config_of
 
 DESCRIBING_FILES: Final = (
     "config.json",
@@ -33,8 +33,9 @@ class HubModel:
     heads: int = 0
     is_float32: bool = False
     is_quantized: bool = False
-    has_vision: bool = False
+    has_encoder: bool = False  # for pictures or audio
     is_mxfp4: bool = False
+    context_tokens: int = 0  # 0 if it is unknown
 
 
 def hub_model_of(server: str, source: str, files: Mapping[str, bytes], weights_bytes: int) -> HubModel | None:
@@ -51,11 +52,12 @@ def hub_model_of(server: str, source: str, files: Mapping[str, bytes], weights_b
         weights_bytes,
         cache_shape_of(config),
         parsers,
-        count_of(text, "num_attention_heads", "n_head"),
+        count_of(text, "num_attention_heads", "n_head", "decoder_attention_heads"),
         is_float32=(config.get("dtype") or config.get("torch_dtype")) == "float32",
         is_quantized="quantization_config" in config,
-        has_vision="vision_config" in config,
+        has_encoder=any(config.get(key) for key in ("vision_config", "audio_config", "thinker_config", "num_mel_bins")),
         is_mxfp4=table(config.get("quantization_config")).get("quant_method") == "mxfp4",
+        context_tokens=context_of(text),
     )
 
 

@@ -1,13 +1,13 @@
 """Map a model's family to the parsers of its tool calls and its reasoning. No IO.
 
-The names are those of vLLM 0.32 and SGLang 1.0. One architecture can have several formats, so the chat template decides among them.
+The names are those of vLLM 0.36 and SGLang 1.0. One architecture can have several formats, so the chat template decides among them.
 """
 
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from roost.worker.engines.server_flags import has_flag
+from roost.worker.engines.server_flags import has_flag, makes_pooling_model
 
 TOOL_FLAG: Final = "--tool-call-parser"
 REASONING_FLAG: Final = "--reasoning-parser"
@@ -41,6 +41,9 @@ _QWEN_XML: Final = Parsers("qwen3_coder", "qwen3")
 _GEMMA: Final = Parsers("gemma4", "gemma4")
 _GLM47: Final = Parsers("glm47", "glm45")
 _KIMI: Final = Parsers("kimi_k2", "kimi_k2")
+_KIMI_K3: Final = Parsers("kimi_k3", "kimi_k3")
+_MIMO: Final = Parsers("mimo", "mimo")
+_STEP: Final = Parsers("step3p5", "step3p5")
 FAMILIES: Final = (  # the first match counts
     Family("gpt_oss", "", "", Parsers("openai"), Parsers("gpt-oss", "gpt-oss"), thinkers=""),
     Family("deepseek_v4", "", "", Parsers("deepseek_v4", "deepseek_v4"), Parsers("deepseekv4", "deepseek-v4"), thinkers=""),
@@ -64,6 +67,10 @@ FAMILIES: Final = (  # the first match counts
     Family("glm4_moe", "{function-name}<arg_key>", r"4\.7", _GLM47, _GLM47),
     Family("glm4_moe glm4v_moe", "<arg_key>", "", Parsers("glm45", "glm45"), Parsers("glm", "glm45")),
     Family("kimi_k2 kimi_k25", "tool_calls_section", "", _KIMI, _KIMI, thinkers="thinking"),
+    Family("kimi_k3", "", "", _KIMI_K3, _KIMI_K3, thinkers=""),
+    Family("minimax_m3 minimax_m3_vl", "", "", Parsers("minimax_m3", "minimax_m3"), Parsers("minimax-m3", "minimax-m3"), thinkers=""),
+    Family("mimo_v2 mimo_v2_flash", "<function=", "^(?!.*base)", _MIMO, _MIMO),
+    Family("step3p5 step3p7", "<function=", "^(?!.*base)", _STEP, _STEP, thinkers=""),
     Family("minimax_m2", "minimax:tool_call", "", Parsers("minimax_m2", "minimax_m2"), Parsers("minimax-m2", "minimax")),
     Family("seed_oss", "<seed:tool_call>", "instruct", Parsers("seed_oss"), Parsers()),
     Family("lfm2 lfm2_moe", "tool", "", Parsers("lfm2"), Parsers("lfm2")),
@@ -91,6 +98,6 @@ def _begins_with_reasoning(template: str) -> bool:
 
 def reasoning_args(parsers: Parsers, args: Sequence[str]) -> tuple[str, ...]:
     """Return the arguments that an entry lacks to keep its model's reasoning out of `content`."""
-    if not parsers.reasoning or has_flag(args, REASONING_FLAG, "--config", "--chat-template"):
+    if not parsers.reasoning or makes_pooling_model(args) or has_flag(args, REASONING_FLAG, "--config", "--chat-template"):
         return ()
     return REASONING_FLAG, parsers.reasoning

@@ -8,11 +8,6 @@ from roost.cluster.values import Table, array, table
 MAX_DIMENSION: Final = 2**24
 MAX_LAYERS: Final = 1024
 STATE_BYTES: Final = 4  # of each value of a recurrent state
-_KNOWN_TYPES: Final = (
-    "bert cohere cohere2 deepseek_v2 deepseek_v3 gemma gemma2 gemma3 gemma4 glm4 glm4_moe glm4_moe_lite gpt2 gpt_neox gpt_oss granite "
-    "lfm2 llama llama4 minimax_m2 ministral ministral3 mistral mixtral nemotron_h olmo2 olmo3 phi phi3 qwen2 qwen2_5_vl qwen2_moe "
-    "qwen2_vl qwen3 qwen3_5 qwen3_5_moe qwen3_moe qwen3_next qwen3_vl qwen3_vl_moe seed_oss smollm3 starcoder2 xlm-roberta"
-)
 # Gemma 3's files leave out what equals these defaults of the transformers library.
 _GEMMA3: Final = {
     "num_attention_heads": 8,
@@ -52,12 +47,11 @@ def text_config_of(config: Table) -> Table:
 
 
 def cache_shape_of(config: Table) -> CacheShape | None:
-    """Return the shape of a model's KV cache, or None for an unknown architecture."""
+    """Return the shape of a model's KV cache, or None if the file does not give it. That of a new architecture may be far off."""
     text = text_config_of(config)
     layers = count_of(text, "num_hidden_layers", "n_layer") or len(array(text.get("layers_block_type")))
     heads = count_of(text, "num_attention_heads", "n_head")
-    is_known = str(text.get("model_type")).removesuffix("_text") in _KNOWN_TYPES.split()
-    if not (is_known and heads and 0 < layers <= MAX_LAYERS and context_of(text)):
+    if not (heads and 0 < layers <= MAX_LAYERS and context_of(text)):
         return None
     kv_heads = count_of(text, "num_key_value_heads") or heads
     head_size = count_of(text, "head_dim") or count_of(text, "hidden_size", "n_embd") // heads
