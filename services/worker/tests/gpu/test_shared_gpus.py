@@ -76,9 +76,10 @@ async def test_each_server_on_a_gpu_gets_its_size(tmp_path, server_gpus, kind):
         assert list(gpus.holders(0).values()) == pytest.approx([28_450 * MB] * 2, rel=0.005)
 
 
-@pytest.mark.parametrize("kind", FRACTIONS)
-@pytest.mark.parametrize(("more", "taken_gb"), [('size = "78GB"', 78), ("", 72)])
-async def test_a_stated_size_may_fill_a_gpu_and_the_default_leaves_a_tenth(tmp_path, server_gpus, kind, more, taken_gb):
+@pytest.mark.parametrize(
+    ("kind", "more", "taken_gb"), [("vllm", 'size = "78GB"', 78), ("sglang", 'size = "78GB"', 78), ("vllm", "", 73.6), ("sglang", "", 72)]
+)
+async def test_a_stated_size_may_fill_a_gpu_and_the_default_leaves_a_margin(tmp_path, server_gpus, kind, more, taken_gb):
     gpus = server_gpus(80 * GB)
     async with gpu_worker(tmp_path, preset("a", tmp_path, kind, more)) as running:
         await complete(running, "a")

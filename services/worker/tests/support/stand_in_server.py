@@ -56,7 +56,7 @@ def profile():
     is free on its fullest card, and by default refuses cards that differ by over 10%.
     """
     vllm, sglang = (float(FLAGS.get(flag, 0)) for flag in ("--gpu-memory-utilization", "--mem-fraction-static"))
-    if "kv" in FAULTS and not (vllm or sglang):
+    if ("kv" in FAULTS or "--tensor-parallel-size" in FLAGS) and not (vllm or sglang):
         vllm = 1.0 if MEASURES_CACHE else 0.92
     hip, cuda = (os.environ.get(f"{vendor}_VISIBLE_DEVICES") for vendor in ("HIP", "CUDA"))
     if vllm and hip and cuda and hip != cuda:
