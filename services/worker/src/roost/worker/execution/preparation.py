@@ -21,6 +21,7 @@ from roost.worker.engines.in_process.request import read_call
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, CountsTokens, Engine
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.hosting.model_host import OTHER_WEIGHTS, ModelHost
+from roost.worker.recipes.file_facts import overwritten
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.timeouts import scaled_timeout
 
@@ -171,6 +172,12 @@ class ModelPreparation:
         if self._host.weights.is_outdated(replica) and self._core.cache.find(replica) is CacheResult.HIT:
             return OTHER_WEIGHTS
         return self.recipes.restart_cause(replica)
+
+    def may_serve_until_turn(self, replica: Replica) -> bool:
+        """Return whether a server that must restart still gives valid responses, so that it can wait for its siblings."""
+        running, wanted = self.recipes.running[replica], self.recipes[replica]
+        lacks_tool_parser = bool(wanted.spec.tool_parser) and not running.spec.tool_parser
+        return not (self._host.weights.is_outdated(replica) or lacks_tool_parser or overwritten(running.facts.versions))
 
     def _on_preflight_failure(self, error: ModelLoadFailed) -> None:
         self._core.failures.load_failed(error.name, error)

@@ -10,7 +10,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
-from roost.cluster.replica import Replica, log_fields
+from roost.cluster.replica import Replica, further_replicas, log_fields
 from roost.cluster.worker_state import CacheResult
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.conversations.store import MAX_UNLOAD_SAVE_S
@@ -37,7 +37,8 @@ from roost.worker.hosting.weights_guard import WeightsGuard
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_files.weights_reader import downloads_itself
 from roost.worker.recipes.entry_changes import EntryChanges
-from roost.worker.recipes.file_facts import overwritten
+from roost.worker.recipes.facts import Versions
+from roost.worker.recipes.file_facts import have_changed, overwritten
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
 from roost.worker.recipes.reported import size_limits
@@ -133,6 +134,7 @@ class ModelHost:
         self._hosted: dict[int, _HostedModel] = {}
         self._loading: dict[Residency, asyncio.Timeout] = {}
         self._fallen_back: set[Replica] = set()  # the models whose latest load was on the CPU, because the GPUs were lost
+        self._failed_files: dict[str, Versions] = {}  # by model: those of its last load, if that failed beside a serving replica
         self._tasks: asyncio.TaskGroup | None = None
         driver.add_observer(self._handle_effect, StartLoad, Close)
         recipes.watch_recipes(self._recipe_changed)
@@ -188,6 +190,18 @@ class ModelHost:
         """Return each loaded model's fingerprint (the string that identifies its engine, weights and settings), by model name."""
         return {hosted.spec.name: hosted.model.fingerprint for hosted in self._hosted.values() if hosted.model is not None}
 
+    def awaits_turn(self, replica: Replica) -> bool:
+        """Return whether a replica is serving, and should go on until a sibling has started."""
+        residency = self._core.cache.get(replica)
+        return residency is not None and residency.is_serving and self._core.awaited_sibling(residency, self._clock()) is not None
+
+    def has_unloadable_files(self, replica: Replica) -> bool:
+        """Return whether a running replica's files were replaced by ones that a sibling has failed to load. A reload forgets that."""
+        failed, running = self._failed_files.get(replica.model), self._recipes.running.get(replica)
+        if failed is None or running is None or further_replicas(replica.model) not in self._core.failures.snapshot:
+            return False
+        return have_changed(running.facts.versions) and not have_changed(failed)
+
     def mark_lost(self, residency: Residency, why: str, reason: str = "crashed") -> None:
         """Mark a loaded model as unusable, for example after its server crashed, so that the model is unloaded. Idempotent."""
         if self._core.lifecycle.lost(residency, self._clock(), Cause(reason, why)):
@@ -223,6 +237,8 @@ class ModelHost:
         """Stop a model's server once its running requests have ended. Its queued requests wait for a new server."""
         residency = self._core.cache.get(replica)
         if residency is None or residency.stage is not Stage.READY or residency.is_fixed:
+            return
+        if self.awaits_turn(replica):  # its next measurement asks again
             return
         if residency.is_in_use or self._core.cache.find(replica) is not CacheResult.HIT:
             self._core.lifecycle.restart_when_free(residency, self._clock(), Cause("restarted", "it was far above the memory budget"))
@@ -275,16 +291,7 @@ class ModelHost:
             self._ended(residency)
             return
         except ModelLoadFailed as error:
-            self._metrics.load_ended(residency.model, is_ok=False, seconds=0.0)
-            log.warning("model_load_failed", **log_fields(residency.replica), why=error.why)
-            self.history.load_failed(residency, error.why)
-            self._changes.load_failed(hosted.recipe.entry, error.why)
-            self._remove(residency, hosted)
-            if self._recipes.restart_cause(residency.replica) is None:
-                self._core.lifecycle.failed(residency, error, self._clock())
-            else:  # its requests wait for the recipe that has replaced this one
-                self._requeue(residency)
-            self._ended(residency)
+            self._load_failed(residency, hosted, error)
             return
         if (model := hosted.model) is not None:
             is_timed = not (hosted.recipe.lacks_gpu or (isinstance(model, Adoptable) and model.was_resident))
@@ -292,6 +299,7 @@ class ModelHost:
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.recipe) if self.gpus is not None and can_sleep else None
             self._recipes.started(residency.replica)
+            self._failed_files.pop(residency.model, None)
             self._changes.load_succeeded(hosted.recipe)
             if residency.is_retry:  # it had its GPUs to itself
                 self._reserve(residency.replica)
@@ -311,6 +319,20 @@ class ModelHost:
             if model is not None or residency.is_evicted:
                 self.history.unloaded(residency)
             self._core.lifecycle.closed(residency, self._clock())
+        self._ended(residency)
+
+    def _load_failed(self, residency: Residency, hosted: _HostedModel, error: ModelLoadFailed) -> None:
+        self._metrics.load_ended(residency.model, is_ok=False, seconds=0.0)
+        log.warning("model_load_failed", **log_fields(residency.replica), why=error.why)
+        self.history.load_failed(residency, error.why)
+        self._changes.load_failed(hosted.recipe.entry, error.why)
+        self._remove(residency, hosted)
+        if self._core.cache.has_serving_sibling(residency):
+            self._failed_files[residency.model] = hosted.recipe.facts.versions
+        if self._recipes.restart_cause(residency.replica) is None:
+            self._core.lifecycle.failed(residency, error, self._clock())
+        else:  # its requests wait for the recipe that has replaced this one
+            self._requeue(residency)
         self._ended(residency)
 
     def _follow_device(self, replica: Replica, *, lacks_gpu: bool) -> None:

@@ -19,6 +19,7 @@ from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.tasks import task_scope
 
 RETRY_S: Final = 1.0  # for an unload that has failed, or a model that is still being downloaded
+TURN_CHECK_S: Final = 0.25
 
 
 class Reconciler:
@@ -152,10 +153,17 @@ class Reconciler:
     async def _settle_each(self, name: str) -> None:
         """Restart a model's replicas one at a time. The first one tries a changed entry, so the others get one that works."""
         first = self._first_replica(name)
-        await self._settle(first)
+        await self._settle_in_turn(first)
         for replica in self._recipes.running_replicas(name):
             if replica != first and self._core.cache.find(replica) is not CacheResult.COLD_START:
-                await self._settle(replica)
+                await self._settle_in_turn(replica)
+
+    async def _settle_in_turn(self, replica: Replica) -> None:
+        host = self._runtime.host
+        while host.awaits_turn(replica):  # noqa: ASYNC110 - a request may have restarted a sibling
+            await asyncio.sleep(TURN_CHECK_S)
+        if self._is_on_trial(replica.model) or not host.has_unloadable_files(replica):
+            await self._settle(replica)
 
     async def _settle(self, replica: Replica) -> None:
         """Drain and restart a replica until it runs by its model's recipe. The host sees the result of each load."""
