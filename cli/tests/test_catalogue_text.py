@@ -140,7 +140,15 @@ async def test_add_and_doctor_warn_of_an_entry_whose_server_will_not_work(tmp_pa
         assert "secret" not in text
 
 
-@pytest.mark.parametrize(("words", "hint"), [(("--source", "org/repo"), "hf:org/repo"), (("--dtype", "half"), "`--`"), ((), "--source")])
+@pytest.mark.parametrize(
+    ("words", "hint"),
+    [
+        (("--source", "org/repo"), "hf:org/repo"),
+        (("--dtype", "half"), "`--`"),
+        ((), "--source"),
+        (("--source", "path:/weights", "--", "--model", "org/other"), "--model"),
+    ],
+)
 async def test_a_usual_mistake_in_adding_a_model_gets_its_correction(tmp_path, roost, words, hint):
     added = await roost("models", "add", "m", "--preset", "vllm", "--models", str(tmp_path / "models.toml"), *words)
     assert added.code != 0

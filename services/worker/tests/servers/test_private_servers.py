@@ -9,13 +9,15 @@ from pathlib import Path
 import psutil
 import pytest
 from gpu_worker import preset, seen_by
-from server_worker import STAND_IN, complete, stand_in, worker_with
+from server_worker import STAND_IN, complete, ready, stand_in, worker_with
 
 from roost.cluster.catalogue import parse_catalogue
+from roost.cluster.errors import ModelLoadFailed
 from roost.infra.http.client import HttpClient
 from roost.worker.engines.command.address import reserve_address
-from roost.worker.engines.command.command_line import template_of
+from roost.worker.engines.command.command_line import is_relayed, template_of
 from roost.worker.engines.command.environment import server_environment
+from roost.worker.engines.command.presets import PRESETS
 from roost.worker.engines.socket_folder import new_socket_folder
 from roost.worker.engines.upstream.pool import ConnectionPool
 
@@ -135,3 +137,38 @@ async def test_more_requests_at_once_than_a_sockets_backlog_all_arrive():
                     await exchange.changed()
             pool.close()
     assert [exchange.status for exchange in exchanges] == [200] * 20
+
+
+@pytest.mark.parametrize(
+    "pasted",
+    [
+        "--host 0.0.0.0 --port 8000",
+        "--host=:: --port=8000 --uds /tmp/open.sock",
+        "--ho 0.0.0.0 --ssl_keyfile key.pem --ssl-certfile=cert.pem",
+        "--request-path /open --inference-path /inference --api-prefix /llama",
+        "-m /elsewhere/weights.gguf --model={file} --api-key=",
+    ],
+)
+@pytest.mark.parametrize("kind", PRESETS)
+def test_a_pasted_address_changes_neither_where_a_presets_server_listens_nor_its_key(kind, pasted):
+    entry = f'preset = "{kind}"\nsource = "path:/weights.gguf"\nargs = '
+    plain, spec = (spec_of(entry + json.dumps([*words, "--seed", "1"])) for words in ([], pasted.split()))
+    spec.check_args()
+    assert template_of(spec) == template_of(plain)
+    assert is_relayed(spec) == is_relayed(plain)
+
+
+async def test_a_pasted_name_and_key_are_the_ones_that_the_worker_sends(tmp_path):
+    args = 'args = ["--served_model_name", "Org/Name", "other", "--api-key=mine", "--port", "1"]'
+    async with worker_with(tmp_path, preset("a", tmp_path, "vllm", args)) as running:
+        seen = await seen_by(running, "a")
+    assert (seen["model"], seen["key"]) == ("Org/Name", "Bearer mine")
+
+
+async def test_a_stored_entry_whose_args_name_other_weights_fails_alone_and_starts_nothing(tmp_path):
+    catalogue = preset("a", tmp_path, "sglang", 'args = ["--model-path", "some/other"]') + stand_in("b", tmp_path)
+    async with worker_with(tmp_path, catalogue) as running:
+        await complete(running, "b")
+        with pytest.raises(ModelLoadFailed, match="--model-path"):
+            await complete(running, "a")
+        assert ready(running) == {"b"}

@@ -10,7 +10,7 @@ from roost.client.results import ClusterState, ModelForecast, ModelSnapshot, Wor
 from roost.cluster.config_entries import FAILED, ConfigEntry
 from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
-from roost.cluster.models.argument_warnings import argument_warnings
+from roost.cluster.models.preset_args import argument_warnings
 from roost.cluster.models.replicas import labelled
 from roost.cluster.problems import is_overdue
 from roost.cluster.reach import REMEDY, UNREACHABLE, is_called_directly, status_of

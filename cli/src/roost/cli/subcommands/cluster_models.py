@@ -27,7 +27,7 @@ from roost.client.client import RoostClient
 from roost.client.removal import find_entry, remove_model
 from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, PENDING, WORKER, ConfigEntry
 from roost.cluster.errors import EditConflict, RoostError, UnknownEntry
-from roost.cluster.models.argument_warnings import argument_warnings
+from roost.cluster.models.preset_args import argument_warnings
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size

@@ -39,8 +39,8 @@ from roost.cli.typed_options import ServerArgumentsCommand
 from roost.cluster.config_entries import GROUP, MODEL
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
-from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.listing import listed
+from roost.cluster.models.preset_args import argument_warnings
 from roost.cluster.models.sources import is_fetched
 from roost.cluster.models.toml_entries import size_warnings
 from roost.cluster.names import aliases_meant, printable
@@ -180,10 +180,13 @@ def add(
             return
         text = _read(file) if _resolve(file).exists() else ""
         changed = with_models(text, str(file), {name: entry}, "groups" if member else "models")
+        catalogue = catalogue_of(changed, str(file))
+        spec = catalogue.get(name) if name in catalogue else None
+        if spec is not None:
+            spec.check_args()
         _write(file, changed)
         show_warnings(size_warnings(name, entry) + argument_warnings(name, entry))
-        if name in (catalogue := catalogue_of(changed, str(file))):
-            spec = catalogue.get(name)
+        if spec is not None:
             show_warnings([*path_warnings(spec), *server_warnings(spec), *gguf_warnings(spec)])
         print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Serve it with: roost serve {file}")
         _show_note(note)

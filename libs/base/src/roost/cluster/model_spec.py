@@ -14,6 +14,7 @@ from roost.cluster.memory.pools import MAX_GPUS, Footprint
 from roost.cluster.models.auto_size import AutoSize
 from roost.cluster.models.hub_pin import HubPin
 from roost.cluster.models.options import Option, OptionRule, unknown_key
+from roost.cluster.models.preset_args import check_weights_flag, passed_args
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.models.request_settings import NO_SETTINGS, ModelVariant, RequestSettings
 from roost.cluster.models.single_servers import is_single_server
@@ -285,6 +286,16 @@ class ModelSpec:
         if not all(_ROUTE.fullmatch(path) for path in self.extra_routes):
             raise InvalidField("options.routes", 'must be paths separated by commas, such as "/classify, /v1/pooling"')
 
+    def check_args(self) -> None:
+        """Raise InvalidField if a preset's `args` contradict its `source`. This is left to adding and loading, so stored entries open."""
+        if self.preset and not (self.command or self.base):
+            check_weights_flag(self.args, self.source)
+
+    @property
+    def server_args(self) -> tuple[str, ...]:
+        """The `args` that its server gets. A preset's lack the flags that only the worker may set."""
+        return passed_args(self.args) if self.args and not self.command else self.args
+
     def tokens_unless_told(self, *, is_chat: bool) -> int:
         """Return the default `max_tokens` for a request that sets none. Chats default to the model's maximum, as they stop on their own."""
         return self.default_max_tokens or (self.max_tokens if is_chat else min(DEFAULT_MAX_TOKENS, self.max_tokens))
@@ -362,7 +373,7 @@ class ModelSpec:
         if self.footprint is None or not self.footprint.gpus or self.base or len(self.name) > MAX_REPLICATED_NAME:
             return False
         return self.engine != COMMAND or not (
-            self.fixed_port or is_single_server(self.command + self.args, self.stop_command, self.options)
+            self.fixed_port or is_single_server(self.command + self.server_args, self.stop_command, self.options)
         )
 
     @property

@@ -12,10 +12,10 @@ from roost.cluster.catalogue import MAX_CATALOGUE_CHARACTERS, MAX_MODELS, Catalo
 from roost.cluster.config_entries import MODEL, ConfigEntry
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
-from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.distribution import Overlay, builtin_beside, overlay
 from roost.cluster.models.overrides import IN_FILE, flattened, split, with_override, without_names
+from roost.cluster.models.preset_args import argument_warnings
 from roost.cluster.models.toml_entries import size_warnings
 from roost.cluster.names import nearest_names, spelled
 from roost.infra.config_reload import track_status

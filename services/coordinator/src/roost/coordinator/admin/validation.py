@@ -10,8 +10,8 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec, check_listed
 from roost.cluster.config_entries import GROUP, KEY, MODEL, TENANT, ConfigEntry, parse_settings
 from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
-from roost.cluster.models.argument_warnings import argument_warnings
 from roost.cluster.models.distribution import NothingToOverride, Overlay, check_is_data, names_sharing, overrides_model
+from roost.cluster.models.preset_args import argument_warnings
 from roost.cluster.models.toml_entries import normalized_group, normalized_model, size_warnings
 from roost.cluster.names import check_model_name, check_worker_name, nearest_names
 from roost.coordinator.admin.stored import EntryId, Stored
@@ -151,6 +151,8 @@ class WriteRules:
             raise refusal
         if entry.kind == GROUP:
             check_listed(after.catalogue.groups[entry.name].models, names | self.known, "models")
+        if spec is not None:
+            spec.check_args()
         if spec is not None and not self.has_trusting_worker:
             check_is_data(spec)
         self._check_dependants(stored, others, after)

@@ -37,7 +37,7 @@ def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
     for purpose, words in preset_parts(placed).items():
         if words.strip():
             yield " ".join([values.get(word, word) for word in words.split()]), origins.get(purpose, "the preset")
-    if spec.args:
+    if spec.server_args:
         yield shlex.join(_public_args(spec)), "`args`, which override the above"
 
 
@@ -90,7 +90,7 @@ def _public_args(spec: ModelSpec) -> list[str]:
     public = (TOOL_FLAG, REASONING_FLAG, *_PUBLIC_FLAGS, *preset_of(spec).data_flags.replace("=", "").split())
     words: list[str] = []
     is_public = False
-    for word in spec.args:
+    for word in spec.server_args:
         flag, equals, _ = word.partition("=")
         if word.startswith("--") or has_flag([word], *public):
             is_public = has_flag([word], *public)

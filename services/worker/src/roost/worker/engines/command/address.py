@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
+from roost.cluster.models.preset_args import stated_key
 from roost.infra.process.deployment import is_in_image
 from roost.worker.engines.command import private_network
 from roost.worker.engines.command.command_line import CommandLine, is_relayed, root_url_of
@@ -53,4 +54,5 @@ def reserve_address(spec: ModelSpec, template: CommandLine, environment: Mapping
     if (PATH_KEY_FLAG, "/{key}") in pairwise(template.command):
         return ServerAddress(socket_path=socket_path, port=port, key=key, secret_path=f"/{key}")
     own_key = authorization(spec, environment).get("Authorization", "").removeprefix("Bearer ")
-    return ServerAddress(socket_path=socket_path, port=port, key=own_key or key, secret_path="")
+    pasted_key = "" if spec.command else stated_key(spec.args, spec.preset)
+    return ServerAddress(socket_path=socket_path, port=port, key=pasted_key or own_key or key, secret_path="")

@@ -9,6 +9,7 @@ from typing import Final
 from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
 from roost.cluster.models.gpu_flags import parallel_flags_of
 from roost.cluster.models.hub_pin import is_commit
+from roost.cluster.models.preset_args import stated_names
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
 from roost.worker.engines.command.python_site.sitecustomize import KEY_FLAG, KEY_VARIABLE
@@ -185,7 +186,6 @@ def template_of(spec: ModelSpec) -> CommandLine:
     sleep_env = preset.sleep_env if sleeps(spec) else {}
     cache_env = preset.shared_cache_env if spec.cache_tokens else {}
     lora_env = preset.adapters.env if spec.has_adapters and preset.adapters else ()
-    file = _file_of(spec)
     preset_words = " ".join(preset_parts(spec).values()).split()
     if spec.gpu_setup and spec.gpu_setup.host_experts:
         preset_words += ["--override-tensor", host_override(spec.gpu_setup.host_experts)]
@@ -194,10 +194,6 @@ def template_of(spec: ModelSpec) -> CommandLine:
     if "program" in options:
         command[:1] = [str(options["program"])]
     env = {key.removeprefix(_ENV): _as_text(value) for key, value in options.items() if key.startswith(_ENV)}
-    ready_path, served_name = (
-        options.get("ready_path", preset.ready_path),
-        options.get("served_name", preset.served_name.replace("{file}", file)),
-    )
     return CommandLine(
         tuple(command),
         spec.stop_command,
@@ -213,9 +209,16 @@ def template_of(spec: ModelSpec) -> CommandLine:
             **args_env,
             **env,
         },
-        str(ready_path),
-        str(served_name),
+        str(options.get("ready_path", preset.ready_path)),
+        _served_name(spec),
     )
+
+
+def _served_name(spec: ModelSpec) -> str:
+    """Return the name to send to the model's server. A preset's `args` may have given it others than the entry's."""
+    name = str(spec.options.get("served_name", preset_of(spec).served_name.replace("{file}", _file_of(spec))))
+    stated = () if spec.command else stated_names(spec.args)
+    return stated[0] if stated and name not in stated else name
 
 
 def _address_args(spec: ModelSpec) -> str:
@@ -231,12 +234,12 @@ def is_relayed(spec: ModelSpec) -> bool:
 
 def _needs_port(spec: ModelSpec) -> bool:
     """Return whether an entry chooses its server's command or address, or runs a container."""
-    return bool(spec.command or spec.stop_command or {"host", "port"} & spec.options.keys() or has_flag(spec.args, *_ADDRESS_FLAGS))
+    return bool(spec.command or spec.stop_command or {"host", "port"} & spec.options.keys() or has_flag(spec.server_args, *_ADDRESS_FLAGS))
 
 
 def _key_args(spec: ModelSpec) -> list[str]:
     """Return the argument that gives SGLang its key. It reads no variable itself, and in a container Roost cannot make it do so."""
-    if server_kind(spec) != "sglang" or has_flag((*spec.command, *spec.args), "--api-key"):
+    if server_kind(spec) != "sglang" or has_flag((*spec.command, *spec.server_args), "--api-key"):
         return []
     if not spec.stop_command and not _runs_container(spec.command):
         return [KEY_FLAG]
@@ -353,7 +356,7 @@ def _adapt_args(spec: ModelSpec) -> tuple[list[str], dict[str, str]]:
     preset = NO_PRESET if spec.command else preset_of(spec)
     words: list[str] = []
     env: dict[str, str] = {}
-    for word in spec.args:
+    for word in spec.server_args:
         if word in preset.retired_flags:
             env |= preset.retired_flags[word]
         elif preset.needs_separate_values and _JOINED_VALUE.match(word):
