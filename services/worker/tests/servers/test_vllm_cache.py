@@ -11,6 +11,7 @@ import pytest
 from installed_servers import is_alive
 from one_call import Token, run_on, text_request
 from server_worker import complete, eventually, worker_with
+from stand_in_gpus import StandInGpus
 from structlog.testing import capture_logs
 from vllm_stand_in import CONFIG, StandInVllm
 
@@ -203,3 +204,12 @@ async def test_models_with_different_block_sizes_all_use_lmcache_within_its_memo
 async def test_a_model_whose_block_size_needs_another_server_runs_without_if_that_has_no_memory(vllm):
     async with caching(vllm, with_blocks(vllm)) as running:
         assert [connector_of(await server_of(running, model)) is None for model in ("dense", "hybrid")] == [False, True]
+
+
+async def test_a_server_on_a_whole_gpu_leaves_memory_for_lmcache(vllm, tmp_path, monkeypatch):
+    StandInGpus(tmp_path / "gpus", [80 * 10**9], llama_cpp=False).install(monkeypatch)
+    entry = vllm.entry("a").replace('size = "2GB"\n', "")
+    async with worker_with(vllm.folder, entry, memory=0, host_memory="4GB", lmcache_memory="1GB") as running:
+        server = await server_of(running, "a")
+    assert connector_of(server) is not None
+    assert float(server["argv"][server["argv"].index("--gpu-memory-utilization") + 1]) == 0.9
