@@ -93,11 +93,17 @@ def test_two_models_stay_loaded_together(roost):
 
 
 @pytest.mark.sweep(0)
-def test_a_long_prompt_makes_one_grow(roost):
+def test_a_long_prompt_makes_one_grow_and_leaves_the_other_alone(roost):
     complete(roost, "smol")
-    before = roost.sizes()["smol"]
+    complete(roost, "gpt2")
+    size, before = roost.sizes()["smol"], engines(roost)
+    assert roost.http.post("/v1/completions", json={"model": "smol", "prompt": "a " * 34_000, "max_tokens": 2}).status_code == 400
+    assert engines(roost) == before  # no size holds that prompt
+
     assert complete(roost, "smol", 12_000)["prompt_tokens"] >= 12_000
-    assert roost.sizes()["smol"] > before
+    complete(roost, "gpt2")
+    assert roost.sizes()["smol"] > size
+    assert (roost.loaded(), len(engines(roost) & before)) == ({"smol", "gpt2"}, 1)
 
 
 @pytest.mark.sweep(0)

@@ -5,7 +5,7 @@ import json
 from itertools import pairwise
 
 import pytest
-from gpu_worker import gpu_worker, holders
+from gpu_worker import gpu_worker, holders, pool
 from hang_timeout import HANG_TIMEOUT_S
 from hub_folders import GB, unsized
 from one_call import run_on, text_request
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def cards(tmp_path, monkeypatch):
-    def install(count=1, size_gb=80):
-        return StandInGpus(tmp_path / "gpus", [size_gb * GB] * count, llama_cpp=False).install(monkeypatch)
+    def install(count=1, size_gb=80, **settings):
+        return StandInGpus(tmp_path / "gpus", [size_gb * GB] * count, llama_cpp=False, **settings).install(monkeypatch)
 
     return install
 
@@ -41,7 +41,8 @@ async def ask(running, model, words=1, word="word"):
 
 
 def fraction(seen):
-    return float(seen["flags"]["--gpu-memory-utilization"])
+    """Return the share that a server was given. It is 1 if vLLM may choose."""
+    return float(seen["flags"].get("--gpu-memory-utilization", 1))
 
 
 def listed(running, model):
@@ -51,7 +52,7 @@ def listed(running, model):
 async def test_models_take_whole_cards_while_there_are_enough(tmp_path, cards):
     cards(2)
     async with worker(tmp_path, many(tmp_path, "ab")) as running:
-        assert [fraction(await ask(running, name)) for name in "ab"] == [0.9, 0.9]
+        assert [fraction(await ask(running, name)) for name in "ab"] == [1, 1]
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
@@ -76,9 +77,10 @@ async def test_a_long_prompt_makes_a_server_grow_and_its_size_outlasts_the_worke
     gpus = cards()
     catalogue = many(tmp_path, "bcde") + unsized("a", tmp_path, takes_gb=20)
     async with worker(tmp_path, catalogue) as running:
-        small, *_ = [await ask(running, name) for name in "abc"]
+        small, neighbour = [await ask(running, name) for name in "ab"]
         large = await ask(running, "a", small["cache_tokens"] + 1, word)
         assert large["cache_tokens"] > 3 * small["cache_tokens"]
+        assert (await ask(running, "b"))["pid"] == neighbour["pid"]
         assert (await ask(running, "a", 100_000))["pid"] == large["pid"]
         await eventually(lambda: any(json.loads(each.read_text())["cache_tokens"] for each in tmp_path.glob("files/measured/sizes/*.json")))
     async with worker(tmp_path, catalogue) as running:
@@ -86,12 +88,34 @@ async def test_a_long_prompt_makes_a_server_grow_and_its_size_outlasts_the_worke
     assert not gpus.failures()
 
 
-async def test_a_prompt_beyond_the_models_context_restarts_nothing_and_names_that_context(tmp_path, cards):
+@pytest.mark.parametrize("hides_pids", [False, True], ids=["visible pids", "hidden pids"])
+async def test_activations_that_come_late_find_their_memory_on_a_full_card(tmp_path, cards, hides_pids):
+    gpus = cards(hides_pids=hides_pids)
+    catalogue = "".join(unsized(name, tmp_path, f"activations={2 * GB}") for name in "abcde")
+    async with worker(tmp_path, catalogue) as running:
+        pids = [(await ask(running, name, words))["pid"] for name, words in zip("abc", (1, 1, 60_000), strict=True)]
+        assert [(await ask(running, name, 9000))["pid"] for name in "abc"] == pids
+        await eventually(lambda: sum(map(running.runtime.host.gpus.measured_bytes, running.runtime.core.cache.resident)) == gpus.used(0))
+        assert (ready(running), pool(running, 0).other_bytes) == ({"a", "b", "c"}, 0)
+    assert not gpus.failures()
+
+
+async def test_a_failure_that_names_no_memory_evicts_nobody(tmp_path, cards):
+    cards()
+    async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, "exit")) as running:
+        await ask(running, "b")
+        with pytest.raises(ModelLoadFailed):
+            await ask(running, "a")
+        assert ready(running) == {"b"}
+
+
+@pytest.mark.parametrize("words", [135_000, 500_000])
+async def test_a_prompt_beyond_the_models_context_restarts_nothing_and_names_that_context(tmp_path, cards, words):
     cards()
     async with worker(tmp_path, many(tmp_path)) as running:
         first = await ask(running, "a")
         with pytest.raises(InvalidField, match="131072"):
-            await ask(running, "a", 500_000)
+            await ask(running, "a", words)
         assert (await ask(running, "a"))["pid"] == first["pid"]
 
 
@@ -135,13 +159,13 @@ async def test_a_model_that_fits_nowhere_fails_after_one_try_on_the_whole_card(t
 
 
 @pytest.mark.parametrize(
-    "changes",
-    [{"model_type": "unheard_of"}, {"more": 'size = "72GB"'}, {"more": "limits.context_tokens = 500000", "max_position_embeddings": 10**6}],
+    ("changes", "share"),
+    [({"more": 'size = "72GB"'}, 0.9), ({"more": "limits.context_tokens = 500000", "max_position_embeddings": 10**6}, 1)],
 )
-async def test_an_unknown_architecture_and_the_users_settings_get_what_they_always_did(tmp_path, cards, changes):
+async def test_the_users_settings_decide_the_size(tmp_path, cards, changes, share):
     cards()
     async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, **changes)) as running:
-        assert fraction(await ask(running, "a")) == 0.9
+        assert fraction(await ask(running, "a")) == share
 
 
 async def test_an_idle_large_server_shrinks_for_a_newcomer(tmp_path, cards, monkeypatch):
@@ -149,7 +173,7 @@ async def test_an_idle_large_server_shrinks_for_a_newcomer(tmp_path, cards, monk
     monkeypatch.setattr("roost.worker.core.memory.demand.MIN_LATEST_S", 0.0)
     monkeypatch.setattr("roost.worker.core.memory.demand.LATEST_RESTARTS", 0)
     async with worker(tmp_path, many(tmp_path)) as running:
-        assert fraction(await ask(running, "a", 60_000)) == 0.9
+        assert fraction(await ask(running, "a", 60_000)) == 1
         core = running.runtime.core
         await eventually(lambda: core.sizer.without_surplus(core.cache.get(Replica("a")), asyncio.get_running_loop().time()))
         await ask(running, "b")

@@ -141,7 +141,7 @@ def test_a_restart_for_an_estimate_that_gained_nothing_does_not_rule_out_a_requi
     world = MemoryWorld({"m": 10_000}, ram=100_000)
     world.ask("m", 100)
     job = world.send("m", 100, 2000).job
-    job.outgrown_tokens = world.running("m").tokens
+    job.outgrown = world.running("m")
     assert not world.core.resizer.grow(job, CacheNeed(likely=20_000), world.now)
     assert world.core.resizer.grow(job, CacheNeed(required=20_000), world.now)
 

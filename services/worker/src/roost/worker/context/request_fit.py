@@ -20,12 +20,13 @@ from roost.worker.context.overflow import (
     with_server_context,
 )
 from roost.worker.core.memory.growth import paged_need
-from roost.worker.core.memory.options import NO_NEED, CacheNeed
+from roost.worker.core.memory.options import DENSE_FACTOR, NO_NEED, CacheNeed
 from roost.worker.engines.upstream.errors import with_context_setting
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.kvcache.admission import LONG_TOKENS, Shortage
 
 SPARSE_FACTOR: Final = 4  # hardly any text has this many times fewer tokens than estimated
+UNCOUNTED_FACTOR: Final = 1.25  # on a context that a server has found too short, without saying by how much
 MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers repeat the prompt
 
 
@@ -34,6 +35,7 @@ class RequestFit:
 
     def __init__(self, prompt: UpstreamBody, resumed_tokens: int) -> None:
         self.lacks_memory = False  # a larger cache might have held it, but there was none to be had
+        self.counted_tokens: int | None = None  # of its prompt, once a server has been asked; 0 if it has not said
         self._prompt = prompt
         self._resumed_tokens = resumed_tokens
 
@@ -44,7 +46,7 @@ class RequestFit:
     def estimated_need(self, spec: ModelSpec) -> CacheNeed:
         """Return what the request probably needs of a model."""
         if spec.auto_size is not None:
-            return self._paged_need(spec.auto_size)
+            return self.paged_need(spec.auto_size)
         if not (spec.grows_context or spec.cache_tokens):
             return NO_NEED
         limit = spec.context_limit or MAX_CONTEXT_TOKENS  # it is unknown until the model's file is there
@@ -62,14 +64,23 @@ class RequestFit:
     def need_before_download(self) -> CacheNeed:
         """Return what the request needs of a vLLM or SGLang server whose model is not known yet."""
         unknown = AutoSize(0, 0, 0, 0, context_limit=MAX_CONTEXT_TOKENS, reachable_tokens=0, response_tokens=RESPONSE_TOKENS)
-        return self._paged_need(unknown)
+        return self.paged_need(unknown)
 
-    def _paged_need(self, size: AutoSize) -> CacheNeed:
-        prompt, tokens = self._prompt, self._demand.prompt_tokens
-        # vLLM would cut such a prompt to its present context.
-        if prompt.field("truncate_prompt_tokens", int) is not None:
-            tokens = min(size.context_limit, tokens or len(prompt.http.body) // TOKEN_BYTES)
-        return paged_need(size, tokens, self._demand.max_tokens)
+    def paged_need(self, size: AutoSize) -> CacheNeed:
+        """Return what the request needs of a vLLM or SGLang server."""
+        prompt, tokens = self._prompt, self.counted_tokens or self._demand.prompt_tokens
+        if prompt.field("truncate_prompt_tokens", int) is None:
+            return paged_need(size, tokens, self._demand.max_tokens, is_counted=bool(self.counted_tokens))
+        # vLLM would cut such a prompt to its present context, instead of rejecting it.
+        tokens = self.counted_tokens or round(DENSE_FACTOR * (tokens or len(prompt.http.body) // TOKEN_BYTES))
+        return paged_need(size, min(tokens, size.context_limit - 1), self._demand.max_tokens, is_counted=True)
+
+    def doubtful_tokens(self, size: AutoSize) -> int:
+        """Return the cache below which a server should count the prompt before it grows, or 0 if that would decide nothing."""
+        demand = self._demand
+        if self.counted_tokens is not None or not 0 < demand.prompt_tokens <= SPARSE_FACTOR * size.context_limit:
+            return 0
+        return min(size.context_limit, round(DENSE_FACTOR * demand.prompt_tokens) + (demand.max_tokens or size.response_tokens))
 
     def need_to_go_on(self, tokens: int, output_tokens: int) -> CacheNeed:
         """Return the need of a request that cannot start or go on in less than `tokens`. It has generated `output_tokens`."""
@@ -98,14 +109,23 @@ class RequestFit:
         tokens = tokens or max(self._demand.prompt_tokens, 2 * loaded.context_tokens)
         return self._demand.exact_need(max(tokens, loaded.context_tokens), loaded.context_limit)
 
-    def tokens_after_rejection(self, size: AutoSize, message: str) -> int:
-        """Return the cache for a request that a sized vLLM or SGLang has rejected with `message`, or 0 if no larger one would help."""
-        if not size.size_bytes or (exceeded := exceeded_context(message)) is None:
-            return 0
-        context, prompt_tokens = exceeded
-        if max(context, prompt_tokens) >= size.context_limit or self._demand.prompt_tokens > SPARSE_FACTOR * size.context_limit:
-            return 0
-        return min(size.context_limit, max(context, prompt_tokens) + (self._demand.max_tokens or size.response_tokens))
+    def paged_need_after_rejection(self, size: AutoSize, context_tokens: int, prompt_tokens: int) -> CacheNeed | None:
+        """Return the need of a request that vLLM or SGLang has rejected for its context, or None if no larger cache would help.
+
+        `prompt_tokens` is the count in its error, or 0.
+        """
+        demand, limit = self._demand, size.context_limit
+        output_tokens = demand.max_tokens or size.response_tokens
+        counted = prompt_tokens or self.counted_tokens or 0
+        if max(context_tokens, counted) >= limit or demand.prompt_tokens > SPARSE_FACTOR * limit:
+            return None
+        if counted and counted + output_tokens > context_tokens:
+            return paged_need(size, counted, demand.max_tokens, is_counted=True)
+        if demand.prompt_tokens and len(self._prompt.prompt_json().split()) >= limit:  # each word takes at least one token
+            return None
+        required = max(round(UNCOUNTED_FACTOR * context_tokens), round(demand.prompt_tokens / DENSE_FACTOR) + output_tokens)
+        likely = max(required, round(DENSE_FACTOR * demand.prompt_tokens) + output_tokens)
+        return CacheNeed(min(required, limit), min(likely, limit))
 
     def lower_max_tokens(self, loaded: ModelSpec, message: str) -> bool:
         """Lower an output limit that a server such as vLLM has rejected with `message`. Return whether that may help."""

@@ -12,7 +12,7 @@ from roost.cluster.worker_state import CacheResult
 from roost.scheduler.queueing.priority_queue import QueueHandle
 from roost.worker.core.agent_tasks import TrackedConversation
 from roost.worker.core.cache.residency import Lease
-from roost.worker.core.memory.options import NO_NEED, CacheNeed
+from roost.worker.core.memory.options import NO_NEED, CacheNeed, RunOption
 
 
 class IncomingRequest(Protocol):
@@ -95,7 +95,7 @@ class Job:
     turn_of: Tenant = NO_TENANT  # the tenant whose turn a background job takes
     is_preempted: bool = False  # it was told to stop, and keeps its slot until it is released
     has_output: bool = False  # a part of its response has been generated, so it is the last to lose its place in the queue
-    outgrown_tokens: int = 0  # the KV cache that its model had when it last restarted for this job
+    outgrown: RunOption | None = None  # how its model ran when it last restarted for this job
     was_growth_required: bool = False  # that restart could evict
     cache_wait_began_at: float | None = None  # while it waits for other requests' KV cache
     crowded_need: CacheNeed = NO_NEED  # the cache that would have ended its last such wait

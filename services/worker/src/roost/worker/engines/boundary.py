@@ -4,12 +4,14 @@ Engines run third-party code that may raise anything, and one model must not cra
 Expected errors pass through; others are logged once with their traceback and wrapped.
 """
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
-from typing import Protocol, TypeGuard, cast
+from typing import Final, Protocol, TypeGuard, cast
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
+from roost.cluster.errors import EngineFailed, ModelLoadFailed, RoostError, message_of
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.in_process.response import respond
 from roost.worker.engines.interface import (
@@ -26,6 +28,8 @@ from roost.worker.engines.interface import (
 )
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.wrapped_model import WrappedModel
+
+COUNT_TIMEOUT_S: Final = 30.0
 
 log = get_logger()
 _implements: Callable[..., bool] = cache(issubclass)  # a protocol checks a class in Python each time
@@ -86,6 +90,16 @@ async def cache_tokens(model: OwnsCache, name: str) -> int | None:
     except Exception:
         log.exception("cache_size_not_read", model=name)
         return 0
+
+
+async def prompt_tokens(model: object, request: UpstreamBody) -> int:
+    """Call `OwnsCache.prompt_tokens`. After an error, the length stays unknown; the request itself then meets the cause."""
+    if not isinstance(model, OwnsCache):
+        return 0
+    with suppress(RoostError, TimeoutError):
+        async with asyncio.timeout(COUNT_TIMEOUT_S):
+            return await model.prompt_tokens(request)
+    return 0
 
 
 def has_modes(model: object) -> TypeGuard[HasModes]:

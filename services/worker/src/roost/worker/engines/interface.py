@@ -332,6 +332,9 @@ class OwnsCache(Protocol):
     async def server_load(self) -> ServerLoad | None:
         """Ask the server how busy it is. Return None if it does not say."""
 
+    async def prompt_tokens(self, request: UpstreamBody) -> int:
+        """Ask the server for the length of a request's prompt. Return 0 if it does not say. Raises EngineFailed."""
+
 
 @runtime_checkable
 class MayUseSpare(Protocol):

@@ -35,5 +35,8 @@ class WrappedModel:
     async def cache_tokens(self) -> int | None:
         return await self._upstream.cache_tokens()
 
+    async def prompt_tokens(self, request: UpstreamBody) -> int:
+        return await self._upstream.prompt_tokens(request)
+
     async def server_load(self) -> ServerLoad | None:
         return await self._upstream.server_load()

@@ -21,10 +21,11 @@ from roost.cluster.errors import (
 )
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
+from roost.cluster.models.auto_size import AutoSize
 from roost.flow.stream_events import FinishReason
 from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import HttpChunk
-from roost.worker.context.overflow import is_cache_full
+from roost.worker.context.overflow import exceeded_context, is_cache_full
 from roost.worker.context.request_fit import RequestFit, error_for_client, message_of_response, response_for_client
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.effects import Effect, Grant, Ready, Reject
@@ -228,10 +229,22 @@ class RequestAttempts:
         """Wait until the vLLM or SGLang server that the worker has sized is large enough for a request, as far as it can be."""
         job = run.job
         while job.lease.residency.has_paged_cache:
-            job.lease.need = run.fit.estimated_need(self._preparation.recipes[job.replica].spec)  # more may be known of it now
+            if (size := self._size_of(job)) is None:
+                return
+            if not job.lease.residency.can_hold(run.fit.doubtful_tokens(size)):  # no server should restart for a wrong estimate
+                run.fit.counted_tokens = await boundary.prompt_tokens(self._host.model_of(job.lease.residency), run.body)
+            job.lease.need = run.fit.paged_need(size)  # more may be known of it now
             if not self._core.growth.prepare(job, self._clock()):
                 return
             await self._wait_in_queue(run)
+
+    def _size_of(self, job: Job) -> AutoSize | None:
+        """Return the size of a job's server. Its context limit is that of whole GPUs, once they have shown to hold less."""
+        recipe = self._preparation.recipes[job.replica]
+        size, whole_context = recipe.spec.auto_size, recipe.facts.findings.whole_context
+        if size is None or recipe.sizing is None or not whole_context:
+            return size
+        return size._replace(context_limit=min(size.context_limit, max(whole_context, recipe.sizing.most_tokens)))
 
     def _introduce(self, run: AdmittedRequest) -> None:
         """Let the engine's KV cache ask about the request's job."""
@@ -316,18 +329,27 @@ class RequestAttempts:
 
     def _puts_right(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
         """Put the cause of a rejection right if that is possible, and return whether the request is to be sent again."""
-        tokens = 0 if loaded.auto_size is None else run.fit.tokens_after_rejection(loaded.auto_size, message)
-        if tokens and self._core.growth.grow(run.job, tokens, self._clock()):
+        if self._grows_server(run, loaded, message):
             run.is_queued = True
             run.is_answered = False
             return True
-        run.fit.lacks_memory = tokens > 0
         need = run.fit.need_after_rejection(loaded, message)
         if need is not None and self._grow(run, need):
             run.resume = run.resume and replace(run.resume, paused=None)
             return True
         run.is_answered = need is not None or not run.fit.lower_max_tokens(loaded, message)
         return not run.is_answered
+
+    def _grows_server(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
+        """Restart a vLLM or SGLang server that has rejected a request for its context, if a larger one may hold it. Return whether."""
+        run.fit.lacks_memory = False
+        if loaded.auto_size is None or not loaded.auto_size.size_bytes or (exceeded := exceeded_context(message)) is None:
+            return False
+        need = run.fit.paged_need_after_rejection(self._size_of(run.job) or loaded.auto_size, *exceeded)
+        if need is None:
+            return False
+        run.fit.lacks_memory = not self._core.growth.grow(run.job, need, exceeded[0], self._clock())
+        return not run.fit.lacks_memory
 
     def _put_right_or_raise(self, run: AdmittedRequest, loaded: ModelSpec, error: Exception) -> None:
         """Raise an engine's error as a RoostError, unless the request is to be sent again."""

@@ -3,6 +3,9 @@
 The driver's per-process figures are used if available; in a container they are often missing or under the host's process ids.
 Otherwise a model is charged the growth in GPU memory use during its load and first response, unless another model loaded or
 unloaded meanwhile.
+
+vLLM and SGLang take their activations only at the first long prompt. Such a server counts with its limit, whatever is measured below it.
+Without per-process figures, what its GPU gains while it works is its own, up to that limit.
 """
 
 import asyncio
@@ -23,6 +26,7 @@ STEP_SHARE: Final = 0.005  # of a GPU; smaller changes in other programs' use do
 RELEASE_TIMEOUT_S: Final = 10.0  # drivers free an ended process's memory up to seconds later
 RELEASE_POLL_S: Final = 0.05
 SHRINK_TIMEOUT_S: Final = 2.0  # shorter, because a sleeping model may really keep more than expected
+OVERRUN_SHARE: Final = 0.125  # of a GPU's margin, which covers each server that passes its limit by no more
 RELEASED_SHARE: Final = 0.9  # of a model's memory must be back
 
 log = get_logger()
@@ -30,22 +34,40 @@ log = get_logger()
 
 @dataclass(eq=False, slots=True)
 class ModelGpuUsage:
-    """Tracks how much memory one model uses on each of its GPUs."""
+    """Tracks how much memory one model uses on each of its GPUs.
+
+    `limit_bytes` is what a server may fill later on each GPU. If that is unknown, it is its first measurement plus `late_bytes`.
+    """
 
     cards: tuple[int, ...]
     counted_bytes: tuple[int, ...]  # assumed on each of them until measured
     on_measured: Callable[[tuple[int, ...], bool], None]
+    limit_bytes: dict[int, int] = field(default_factory=dict)
+    late_bytes: int = 0
+    idle_since: Callable[[], float | None] = lambda: None  # None while it has requests
+    seen_idle_since: float | None = None  # the same before the last reading; while both agree, it has not grown
+    awake: dict[int, int] | None = None  # while it sleeps: what was measured before
     pid: int = 0  # 0 if unknown
     has_served: Callable[[], bool] = lambda: False
     measured: dict[int, int] = field(default_factory=dict)
     changes: list[int] | None = None  # each GPU's expected count of load and unload events; while it matches, growth is this model's
     surplus_bytes: dict[int, int] = field(default_factory=dict)  # the monitor's, before its load
     other_bytes: dict[int, int] = field(default_factory=dict)  # what other programs used before its load
-    peak_bytes: dict[int, int] = field(default_factory=dict)  # with HEADROOM
+    peak_bytes: dict[int, int] = field(default_factory=dict)  # to reserve: with HEADROOM, or at least its limit
     is_listed: bool = False  # the latest reading named its processes
 
     def bytes_on(self, gpu: int) -> int:
         return self.measured.get(gpu, self.counted_bytes[self.cards.index(gpu)] if gpu in self.cards else 0)
+
+    def unfilled_on(self, gpu: int) -> int:
+        """Return the part of its limit that it may have filled unseen."""
+        if self.is_listed or self.awake is not None:
+            return 0
+        return max(0, self.limit_bytes.get(gpu, 0) - self.bytes_on(gpu))
+
+    @property
+    def may_have_grown(self) -> bool:
+        return self.seen_idle_since is None or self.seen_idle_since != self.idle_since()
 
 
 class GpuMonitor:
@@ -129,6 +151,7 @@ class GpuMonitor:
         """Measure the GPUs and update the memory available to models. If they cannot be read, keep the old values and return False."""
         changes = self._changes.copy()
         served = [usage for usage in self._usages if usage.has_served()]  # a later response is not in the reading
+        idle_since = {usage: usage.idle_since() for usage in self._usages}
         try:
             samples = await self.reader.read()
         except GpuUnreadable as error:
@@ -145,10 +168,15 @@ class GpuMonitor:
         for usage in self._usages:
             self._measure(usage, families.get(usage.pid, ()), steady, has_served=usage in served)
         for gpu in steady:
-            self._surplus_bytes[gpu] = samples[gpu].used_bytes - sum(usage.bytes_on(gpu) for usage in self._usages)
+            surplus_bytes = samples[gpu].used_bytes - sum(usage.bytes_on(gpu) for usage in self._usages)
+            if any(usage.unfilled_on(gpu) and usage.may_have_grown for usage in self._usages):
+                surplus_bytes -= _fill_limits(self._usages, gpu, surplus_bytes - self._surplus_bytes[gpu])
+            self._surplus_bytes[gpu] = surplus_bytes
             other_bytes = max(0, self._surplus_bytes[gpu])
             if abs(other_bytes - self._other_bytes[gpu]) >= STEP_SHARE * self.reader.cards[gpu].total_bytes:
                 self._other_bytes[gpu] = other_bytes
+        for usage in self._usages:
+            usage.seen_idle_since = idle_since.get(usage) if steady.issuperset(usage.cards) else None
         self._notify()
         return True
 
@@ -177,13 +205,26 @@ class GpuMonitor:
                 gpu: max(0, self.samples[gpu].used_bytes - usage.surplus_bytes[gpu] - self._bytes_of_others(gpu, usage))
                 for gpu in usage.cards
             }
+            neighbours = [each for each in self._usages if each is not usage]
+            for gpu, limit_bytes in usage.limit_bytes.items():  # they may have grown during its load
+                usage.measured[gpu] -= _fill_limits(neighbours, gpu, usage.measured[gpu] - limit_bytes)
             usage.changes = None if has_served else usage.changes  # later growth cannot be told from that of other programs
         else:
             return
-        for gpu, size_bytes in usage.measured.items():
-            if size_bytes > usage.peak_bytes.setdefault(gpu, 0):
-                usage.peak_bytes[gpu] = round(size_bytes * HEADROOM)
+        for gpu in usage.cards:
+            self._record_peak(usage, gpu)
         usage.on_measured(tuple(usage.peak_bytes[gpu] for gpu in usage.cards), has_served)
+
+    def _record_peak(self, usage: ModelGpuUsage, gpu: int) -> None:
+        size_bytes, card = usage.measured[gpu], self.reader.cards[gpu]
+        if usage.late_bytes and gpu not in usage.limit_bytes:
+            usage.limit_bytes[gpu] = min(size_bytes + usage.late_bytes, *self.capacities([gpu]))
+        peak_bytes = usage.peak_bytes.setdefault(gpu, usage.limit_bytes.get(gpu, 0))
+        if gpu not in usage.limit_bytes:
+            if size_bytes > peak_bytes:
+                usage.peak_bytes[gpu] = round(size_bytes * HEADROOM)
+        elif size_bytes > peak_bytes + OVERRUN_SHARE * card.margin_bytes:  # on a full GPU, any headroom would evict a neighbour
+            usage.peak_bytes[gpu] = size_bytes
 
     def _bytes_of_others(self, gpu: int, usage: ModelGpuUsage) -> int:
         return sum(other.bytes_on(gpu) for other in self._usages if other is not usage)
@@ -203,6 +244,9 @@ class GpuMonitor:
             for gpu in cards:
                 self._changing[gpu] -= 1
                 self._changes[gpu] += 1
+            for usage in self._usages:
+                if not set(cards).isdisjoint(usage.cards):  # its growth may have been charged to a model that has now left
+                    usage.seen_idle_since = None
 
     @contextmanager
     def loading(self, usage: ModelGpuUsage) -> Iterator[None]:
@@ -245,6 +289,7 @@ class GpuMonitor:
         is_alone = not any(self._changing[gpu] for gpu in usage.cards)
         with self._change(usage.cards):
             changes = [self._changes[gpu] for gpu in usage.cards]
+            usage.awake = dict(usage.measured)
             await change()
             usage.changes, deadline = None, asyncio.get_running_loop().time() + SHRINK_TIMEOUT_S
             while True:
@@ -263,8 +308,7 @@ class GpuMonitor:
     async def grow(self, usage: ModelGpuUsage, change: Callable[[], Awaitable[None]]) -> None:
         """Wake a model from sleep mode, and count its full GPU memory as in use again. `change` is the callback that wakes it."""
         with self._change(usage.cards):
-            counted = zip(usage.cards, usage.counted_bytes, strict=True)
-            usage.measured = {gpu: round(usage.peak_bytes.get(gpu, 0) / HEADROOM) or size_bytes for gpu, size_bytes in counted}
+            usage.measured, usage.awake = usage.awake or {}, None
             await change()
 
     async def wait_released(self, usage: ModelGpuUsage) -> None:
@@ -277,6 +321,17 @@ class GpuMonitor:
         deadline = asyncio.get_running_loop().time() + RELEASE_TIMEOUT_S
         while await self.sample() and not all(map(is_back, usage.cards)) and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(RELEASE_POLL_S)
+
+
+def _fill_limits(usages: Sequence[ModelGpuUsage], gpu: int, grown_bytes: int) -> int:
+    """Charge a GPU's growth to the servers that may have filled their limits unseen, busy ones first. Return how much they took."""
+    left_bytes = grown_bytes
+    for usage in sorted(usages, key=lambda each: not each.may_have_grown):
+        taken_bytes = min(left_bytes, usage.unfilled_on(gpu))
+        if taken_bytes > 0:
+            usage.measured[gpu] = usage.bytes_on(gpu) + taken_bytes
+            left_bytes -= taken_bytes
+    return grown_bytes - left_bytes
 
 
 def _family(pid: int) -> list[int]:

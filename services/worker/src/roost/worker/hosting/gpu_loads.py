@@ -1,6 +1,5 @@
 """Start and stop models on a worker's GPUs: set each model's visible devices, measure its memory, and recover from out-of-memory errors."""
 
-import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -16,9 +15,11 @@ from roost.cluster.sizes import format_size
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.memory.resizer import GpuPressure
+from roost.worker.engines.command.command_line import counts_free_memory, reserves_gpu_memory, server_kind
 from roost.worker.engines.command.declaration import sleeping_host_bytes
 from roost.worker.engines.interface import InProcess, LoadedModel, Sleepable, UnloadFailed
 from roost.worker.engines.logs import ModelLogs
+from roost.worker.engines.server_flags import has_flag, stated_fraction
 from roost.worker.engines.sizes import SizesExceedLimits
 from roost.worker.gpu.devices import setup_on
 from roost.worker.gpu.monitor import GpuMonitor, ModelGpuUsage
@@ -27,16 +28,12 @@ from roost.worker.recipes.gpu_placement import NO_FILE_YET, after_measurement, a
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
-from roost.worker.recipes.servers.sizing import weights_of
+from roost.worker.recipes.servers.findings import names_memory
+from roost.worker.recipes.servers.sizing import BUFFER_BYTES, ENCODER_BYTES, weights_of
 
-# As CUDA, HIP, Vulkan, PyTorch, llama.cpp, vLLM and SGLang word it. A context that is too long for the model's `size` is left out,
-# since no eviction helps it.
-_OUT_OF_MEMORY: Final = re.compile(
-    r"out of (\w+ )?memory(?!\?)|OutOf(Device)?Memory|ALLOC_FAILED|(failed|unable) to allocate|less than desired GPU memory"
-    r"|less than the engine's budget|No available memory for the cache|Error in memory profiling"
-    r"|leave no GPU memory|Not enough (GPU )?memory|Error: The memory capacity is unbalanced",
-    re.IGNORECASE,
-)
+# With these, a server may take far less than the fraction of whole GPUs that it gets.
+_OWN_CACHE_FLAGS: Final = ("--config", "--kv-cache-memory", "--kv-cache-memory-bytes", "--num-gpu-blocks-override")
+START_MARGINS: Final = 2  # of a GPU, about what vLLM leaves free if it measures its cache
 # What a sleeping server is expected to keep of each GPU until that is measured. vLLM keeps 1-2 GiB.
 LEFTOVER_BYTES: Final = 2 * 1024**3
 LEFTOVER_SHARE: Final = 0.125
@@ -113,6 +110,9 @@ class GpuLoads:
         file = self._recipes[spec.as_replica].facts.file
         first_line = output.count if (output := self._logs.get(spec.as_replica)) else 0
         usage = ModelGpuUsage(cards, (spec.footprint or NO_FILE_YET).gpu_sizes, partial(self._measured, spec))
+        usage.idle_since = lambda: None if residency.is_in_use else residency.idle_since
+        self._set_limit(usage, spec)
+        residency.unavailable_bytes = self._unavailable_bytes(usage)
         model = None
         try:
             with self._monitor.loading(usage):
@@ -121,6 +121,8 @@ class GpuLoads:
                 usage.pid, usage.has_served = model.pid, lambda: model.has_served
             self._usages[residency.key] = usage
             await self._monitor.sample()
+            if usage.measured:  # another program may have come during its start
+                residency.unavailable_bytes = max(residency.unavailable_bytes, self._unavailable_bytes(usage))
         except BaseException as error:
             with self._monitor.unloading(usage), suppress(UnloadFailed):
                 if model is not None:
@@ -141,6 +143,31 @@ class GpuLoads:
         log.info("model_on_gpus", **log_fields(spec.as_replica), gpus=names, **split)
         return model
 
+    def _set_limit(self, usage: ModelGpuUsage, spec: ModelSpec) -> None:
+        """Tell the monitor how much a server may take after its first response."""
+        recipe, has_fraction = self._recipes[spec.as_replica], reserves_gpu_memory(spec)
+        if not has_fraction and server_kind(spec) not in ("vllm", "sglang"):
+            return
+        limits, setup = dict(zip(usage.cards, usage.counted_bytes, strict=True)), spec.gpu_setup or GpuSetup()
+        has_size = not recipe.takes_whole_gpus and (has_fraction or bool(recipe.entry.size_bytes))
+        if has_size or stated_fraction(spec)[1]:
+            usage.limit_bytes = limits
+        elif has_fraction and not (setup.is_uncapped or counts_free_memory(spec) or has_flag(spec.args, *_OWN_CACHE_FLAGS)):
+            fraction, cards = setup.fraction, self._monitor.reader.cards
+            usage.limit_bytes = {gpu: min(limits[gpu], int(fraction * cards[gpu].total_bytes) + cards[gpu].context_bytes) for gpu in limits}
+        else:
+            model = recipe.facts.model
+            usage.late_bytes = BUFFER_BYTES + (ENCODER_BYTES if model is not None and model.has_encoder else 0)
+
+    def _unavailable_bytes(self, usage: ModelGpuUsage) -> int:
+        """Return how much of its limit a starting server may have lacked, because others held it. Its fullest GPU decides."""
+        lacking = [0]
+        for gpu, free_bytes in zip(usage.cards, self._monitor.free_bytes(usage.cards), strict=True):
+            if gpu in usage.limit_bytes and not usage.late_bytes:
+                available_bytes = free_bytes + usage.measured.get(gpu, 0) - START_MARGINS * self._space.margin_bytes
+                lacking.append(usage.limit_bytes[gpu] - available_bytes)
+        return len(usage.cards) * max(lacking)
+
     def _measured(self, started: ModelSpec, peaks: tuple[int, ...], is_complete: bool) -> None:  # noqa: FBT001
         history = self._recipes[started.as_replica].facts.gpu
         self._recipes.set_gpu_history(started.as_replica, after_measurement(history, started, peaks, is_complete=is_complete))
@@ -153,7 +180,7 @@ class GpuLoads:
         """Return whether a server ran out of GPU memory, judging by its error `why`, and by its log if that goes beyond `first_line`."""
         output = self._logs.get(replica)
         lines = output.of_last_run() if output and output.count > first_line else ()
-        return any(map(_OUT_OF_MEMORY.search, (why, *lines)))
+        return any(map(names_memory, (why, *lines)))
 
     def _after_out_of_memory(self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], error: ModelLoadFailed) -> Exception:
         """Handle a model load that ran out of GPU memory: increase the model's memory estimate, and return the exception to raise.

@@ -28,12 +28,15 @@ class ServerCorrections:
         return 0 if output is None else output.count
 
     def failed(self, residency: Residency, first_line: int = 0) -> bool:
-        """Record that a server has ended with an error, after `first_line` of its log. Return whether its next start will differ."""
+        """Record that a server has ended with an error, after `first_line` of its log. Return whether to start it again."""
         started, output = self._recipes.running[residency.replica], self._logs.get(residency.replica)
         has_run = output is not None and output.count > first_line
         if output is None or not has_run or not has_family(started.entry) or self._recipes.restart_cause(residency.replica) is not None:
             return False
-        findings, change = after_failure(self._recipes[residency.model].facts.findings, started.spec, "\n".join(output.of_last_run()))
+        before = self._recipes[residency.model].facts.findings
+        # A server that was ready had enough for its own peak, so it has met a GPU that others had filled.
+        was_crowded = residency.unavailable_bytes > 0 or residency.ready_at > 0
+        findings, change = after_failure(before, started.spec, "\n".join(output.of_last_run()), was_crowded=was_crowded)
         if not change:
             return False
         self._recipes.set_findings(residency.model, findings)
@@ -76,9 +79,10 @@ class ServerCorrections:
         if cache_tokens:  # a request beyond the model's own context gains nothing from a larger cache
             residency.stated_tokens = cache_tokens
         before = self._recipes[residency.model].facts.findings
-        start = StatedStart(started.sizing, size.size_bytes, cache_tokens, context_tokens, started.entry.preset == "vllm")
+        is_vllm = started.entry.preset == "vllm"
+        start = StatedStart(started.sizing, size.size_bytes, cache_tokens, context_tokens, is_vllm, residency.unavailable_bytes)
         findings = after_start(before, start)
-        if findings.extra_bytes != before.extra_bytes:
+        if (findings.extra_bytes, findings.token_bytes) != (before.extra_bytes, before.token_bytes):
             figures = {"expected_tokens": size.cache_tokens, "stated_tokens": cache_tokens, "extra_bytes": findings.extra_bytes}
-            log.info("size_estimate_corrected", **log_fields(residency.replica), **figures)
+            log.info("size_estimate_corrected", **log_fields(residency.replica), **figures, token_bytes=findings.token_bytes)
         self._recipes.set_findings(residency.model, findings)

@@ -100,22 +100,35 @@ class GpuHistory:
 class ServerFindings:
     """What the starts of a vLLM or SGLang server have shown. Numbers are 0 until then.
 
-    - `extra_bytes`: the memory that its estimate lacks.
+    - `extra_bytes`: the memory that its estimate lacks. A failure has shown that it needs `least_extra_bytes`, whatever its cache is.
+    - `token_bytes`: what a token costs, if that differs from the estimate. `last_cache`: the room and the tokens of its last start.
     - `failures`, `failed_bytes`: how often it has failed in a part of its GPUs, and with which size at last. It then `needs_whole` ones.
+      With `was_too_small`, the error has blamed that size.
+    - `was_crowded`, `has_retried`: it has had one more start with the same size, after others took its memory or after another error.
     - `context_limit`: the model's own context. `whole_context`: the shorter one that whole GPUs hold.
     - `max_batch`: the most requests that a hybrid model has recurrent states for.
     - `lacks_tool_parser`, `lacks_priorities`: it has rejected those arguments.
     """
 
     extra_bytes: int = 0
+    least_extra_bytes: int = 0
+    token_bytes: int = 0
+    last_cache: tuple[int, int] = (0, 0)
     failures: int = 0
     failed_bytes: int = 0
     needs_whole: bool = False
+    was_too_small: bool = False
+    was_crowded: bool = False
+    has_retried: bool = False
     context_limit: int = 0
     whole_context: int = 0
     max_batch: int = 0
     lacks_tool_parser: bool = False
     lacks_priorities: bool = False
+
+    def sizes_only(self) -> ServerFindings:
+        """Return only the corrections of its estimate."""
+        return ServerFindings(self.extra_bytes, self.least_extra_bytes, self.token_bytes)
 
 
 NO_FINDINGS: Final = ServerFindings()

@@ -25,6 +25,7 @@ from roost.worker.recipes.servers.sizing import BUFFER_BYTES
 
 OOM_FACTOR: Final = 1.25  # at least, on the estimate of a model that ran out of GPU memory
 WITH_KV_CACHE: Final = 1.25  # times its weights, for the number of GPUs of a server that fills them
+ACTIVATIONS_SHARE: Final = 0.15  # of a small SGLang server's `size`
 NO_FILE_YET: Final = Footprint(0, 0, 0)  # replaced by the real footprint once the model's file is on disk
 
 
@@ -114,8 +115,7 @@ def _server_layout(spec: ModelSpec, facts: Facts, space: GpuSpace, size_bytes: i
             weights = min(weights, space.capacity_of(gpus) - space.context_bytes)
     estimate, capacity = weights + space.context_bytes, space.capacity_of(gpus)
     outside_bytes = space.beside_fraction(gpus) if server_kind(spec) in PRESETS_WITH_FAMILIES else 0
-    if fraction and counts_free_memory(spec):  # SGLang's activations
-        outside_bytes += BUFFER_BYTES
+    outside_bytes += _activations_on_top(spec, weights, has_fraction=fraction > 0)
     if fraction and not is_whole:  # its `size` may be larger
         outside_bytes = max(outside_bytes, spec.size_bytes // gpus - weights)
     estimate = max(estimate, min(space.whole_bytes(gpus), estimate + outside_bytes))
@@ -136,6 +136,15 @@ def _server_layout(spec: ModelSpec, facts: Facts, space: GpuSpace, size_bytes: i
     is_uncapped = is_whole and spec.preset == "vllm" and not (spec.command or needs_limit)
     setup = GpuSetup(reserved_bytes=weights, is_uncapped=is_uncapped, stages=_stages(spec, facts, flags, gpus))
     return Footprint(gpus, gpu_bytes, host_bytes), setup
+
+
+def _activations_on_top(spec: ModelSpec, share_bytes: int, *, has_fraction: bool) -> int:
+    """Return what SGLang takes later on each GPU, beyond the fraction or the `size` that its entry states."""
+    if not counts_free_memory(spec):
+        return 0
+    if has_fraction:
+        return BUFFER_BYTES
+    return min(BUFFER_BYTES, round(ACTIVATIONS_SHARE * share_bytes)) if spec.size_bytes and spec.auto_size is None else 0
 
 
 def _fraction_bytes(spec: ModelSpec, fraction: float, space: GpuSpace, gpus: int) -> int:

@@ -315,7 +315,7 @@ class ModelRecipes:
             self.set_gpu_history(replica, replace(self._wanted[replica].facts.gpu, factor=1.0))
         for replica, recipe in list(self._wanted.items()):
             if recipe.facts.findings != NO_FINDINGS and not self.running_replicas(replica.model):
-                self.set_findings(replica.model, ServerFindings(extra_bytes=recipe.facts.findings.extra_bytes))
+                self.set_findings(replica.model, recipe.facts.findings.sizes_only())
 
     def _recipe(self, entry: ModelSpec, facts: Facts, *, keeps_gpus: bool = False) -> ModelRecipe:
         machine = replace(self.machine, lost_gpus=0, has_lost_all_gpus=False) if keeps_gpus else self.machine

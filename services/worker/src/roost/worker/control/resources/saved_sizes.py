@@ -17,13 +17,15 @@ from roost.worker.control.resources.measured_files import read_measured, save_me
 from roost.worker.core.memory.sizer import ModelSizer
 from roost.worker.recipes.model_recipes import ModelRecipes
 
-VERSION: Final = 1
+VERSION: Final = 2
 SAVE_S: Final = 2.0
 
 
 class _Learned(NamedTuple):
     extra_bytes: int = 0
     cache_tokens: int = 0
+    token_bytes: int = 0  # since version 2
+    least_extra_bytes: int = 0
 
 
 class SavedSizes:
@@ -49,8 +51,14 @@ class SavedSizes:
         learned = _read(file)
         self._saved[name] = file, learned
         self._sizer.demand[Replica(name)].sized_tokens = learned.cache_tokens
-        if learned.extra_bytes:
-            self._recipes.set_findings(name, replace(recipe.facts.findings, extra_bytes=learned.extra_bytes))
+        findings = replace(
+            recipe.facts.findings,
+            extra_bytes=learned.extra_bytes,
+            token_bytes=learned.token_bytes,
+            least_extra_bytes=learned.least_extra_bytes,
+        )
+        if learned != _Learned():
+            self._recipes.set_findings(name, findings)
 
     async def run(self) -> None:
         """Keep writing what has changed, in a thread."""
@@ -58,7 +66,8 @@ class SavedSizes:
             await asyncio.sleep(SAVE_S)
             changed = []
             for name, (file, before) in list(self._saved.items()):
-                learned = _Learned(self._recipes[name].facts.findings.extra_bytes, self._sizer.demand[Replica(name)].sized_tokens)
+                findings, cache_tokens = self._recipes[name].facts.findings, self._sizer.demand[Replica(name)].sized_tokens
+                learned = _Learned(findings.extra_bytes, cache_tokens, findings.token_bytes, findings.least_extra_bytes)
                 if learned != before:
                     self._saved[name] = file, learned
                     changed.append((file, learned))
@@ -68,6 +77,7 @@ class SavedSizes:
 
 def _read(file: Path) -> _Learned:
     saved = read_measured(file)
-    numbers = [saved.get(key) for key in _Learned._fields]
+    keys = _Learned._fields[:2] if saved.get("version") == 1 else _Learned._fields
+    numbers = [saved.get(key) for key in keys]
     valid = [each for each in numbers if type(each) is int and 0 <= each <= MAX_SIZE_BYTES]
-    return _Learned(*valid) if saved.get("version") == VERSION and valid == numbers else _Learned()
+    return _Learned(*valid) if saved.get("version") in (1, VERSION) and valid == numbers else _Learned()

@@ -203,6 +203,7 @@ class LoadStarter:
             return
         head.option = choice.option if choice.option.tokens else None
         head.is_for_agents = choice.is_for_agents
+        head.in_place_of = tuple(dict.fromkeys((*choice.idle_victims, *head.in_place_of)))
         if head.option is not None and not head.is_retry:  # a retry has reserved whole GPUs
             head.size_bytes, head.footprint = head.option.holding
         priority = min(0, head.urgency)

@@ -9,6 +9,7 @@ from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions
 
 GPU_TOKENS: Final = 4096  # a cache up to this size may push weights off the GPUs, as in llama.cpp's fitting
 OFFLOAD_GROWTH: Final = 1.5  # a cache that pushes weights to RAM gets this multiple of its need, or each turn would restart the model
+MIN_GROWTH: Final = 1.5  # a smaller step is worth neither an idle model's eviction nor a slow server's restart
 SPARE_SLOTS: Final = 8  # the most requests that a cache is sized for before they have come
 SPARE_RAM_SHARE: Final = 0.2  # of the memory that the model takes with one whole context, in addition to it
 
@@ -43,6 +44,8 @@ class MemoryView(NamedTuple):
     - `beside_rival`: for an encoder, what is free beside the larger model that needs the GPUs next. None if there is no such model.
     - `has_others`: other models are loaded, or wait to be.
     - `last_surpluses`: like `surpluses`, but with the space that their agents' next tool call needs.
+    - `returning`: the least memory of the unloaded models that were used lately.
+    - `idle`: the models that nobody has used for a while, least recently used first. `without_idle` is what is free once they have gone.
     """
 
     free: FreeMemory
@@ -52,6 +55,9 @@ class MemoryView(NamedTuple):
     beside_rival: FreeMemory | None = None
     has_others: bool = False
     last_surpluses: Sequence[SurplusCache] = ()
+    returning: Sequence[Holding] = ()
+    idle: Sequence[Replica] = ()
+    without_idle: FreeMemory | None = None
 
 
 class MemoryChoice(NamedTuple):
@@ -61,13 +67,14 @@ class MemoryChoice(NamedTuple):
     shrunk: Sequence[SurplusCache] = ()
     evicts: bool = False
     is_for_agents: bool = False  # its claim had a spare need
+    idle_victims: Sequence[Replica] = ()  # they suffice, so they are evicted first
 
 
 def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
     """Choose a model's option, and where its memory comes from. The first step that works decides.
 
     1. Free memory holds what its requests are likely to need. It then also gets a generous part of the rest.
-    2. Idle models shrink to what their own requests have needed lately, if that makes the space.
+    2. Idle models shrink to what their own requests have needed lately, if that makes the space. For an earned need, they are evicted.
     3. It makes do with less than is likely, as long as that covers what is required. For that, idle models also give up the space for
        a tool call. Two agents' models would restart each other at every turn if they took it from each other for less.
     4. Models are evicted for what is required. If even that cannot fit, the model gets its least cache.
@@ -89,9 +96,9 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         return sizes.largest(low, up_to, lambda option: free.has_space_for(option.holding) and is_fast(option))
 
     if memory.free.has_space_for(likely.holding):
-        free = memory.free
+        free = _beside(memory.free, memory.returning, likely)[0]  # or they would evict it, and it them
         if likely.tokens == sizes.least:  # short requests take nothing that would keep the whole catalogue from fitting
-            left, companions = _beside_unloaded(memory, likely)
+            left, companions = _beside(memory.free, memory.unloaded, likely)
             free = left if companions == len(memory.unloaded) else free
         ample = largest_in(free, likely, ample_tokens)
         if not claim.is_generous:
@@ -102,12 +109,26 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         for_two = max(generous.tokens, ample.tokens + need.spare)
         return MemoryChoice(option._replace(spare_tokens=max(0, option.tokens - for_two)))
 
+    if need.is_earned and (earned := _in_place_of_idle(memory, required, likely, largest_in)) is not None:
+        return MemoryChoice(earned, evicts=True, idle_victims=memory.idle)
+
     for wanted, surpluses in ((likely, memory.surpluses), (required, memory.surpluses), (required, memory.last_surpluses)):
         shrunk = _fewest_to_shrink(wanted.holding, memory.free, surpluses)
         if shrunk is not None:
             free = _after_shrinking(memory.free, shrunk)
             return MemoryChoice(largest_in(free, wanted, max(likely.tokens, ample_tokens)), shrunk)
     return MemoryChoice(required, evicts=True)
+
+
+def _in_place_of_idle(
+    memory: MemoryView, required: RunOption, likely: RunOption, largest_in: Callable[[FreeMemory, RunOption, int], RunOption]
+) -> RunOption | None:
+    """Return the option that evicting idle models allows. Return None if that gains little, or if they only need to shrink."""
+    if memory.without_idle is None or _fewest_to_shrink(likely.holding, memory.free, memory.surpluses) is not None:
+        return None
+    option = largest_in(memory.without_idle, required, likely.tokens)
+    is_worth_it = option == likely or option.tokens >= MIN_GROWTH * largest_in(memory.free, required, likely.tokens).tokens
+    return option if is_worth_it and memory.without_idle.has_space_for(option.holding) else None
 
 
 def sizes_for(claim: Claim, memory: MemoryView) -> CacheSizes:
@@ -154,7 +175,7 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
     start_tokens = claim.options.start_tokens
     if start_tokens <= low.tokens:
         return low
-    left, companions = _beside_unloaded(memory, low)
+    left, companions = _beside(memory.free, memory.unloaded, low)
     if low.is_paged and companions < len(memory.unloaded):
         return low
     if not companions or not (low.gpus or low.is_paged) or claim.options.on_cpu is not None:
@@ -198,11 +219,11 @@ def _ram_bytes(option: RunOption) -> int:
     return option.holding.size_bytes if footprint is None or not footprint.gpus else footprint.host_bytes
 
 
-def _beside_unloaded(memory: MemoryView, option: RunOption) -> tuple[FreeMemory, int]:
-    """Return what is free once the unloaded models that fit beside `option` have their least memory, and how many they are."""
-    left = memory.free
+def _beside(free: FreeMemory, unloaded: Sequence[Holding], option: RunOption) -> tuple[FreeMemory, int]:
+    """Return what is free once the `unloaded` models that fit beside `option` have their memory, and how many they are."""
+    left = free
     companions = 0
-    for holding in memory.unloaded:
+    for holding in unloaded:
         trial = left.copy()
         trial.claim(holding)
         if left.has_space_for(holding) and trial.has_space_for(option.holding):

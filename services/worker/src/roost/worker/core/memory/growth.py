@@ -5,9 +5,11 @@ Such a server cannot pause a response, and takes a minute to start. So it grows 
 - for a request that does not fit, or after it has cut a response short;
 - once its requests have lost as much time as several restarts take, by waiting for the cache or by prefills that it has forgotten.
 
+Only what a request needs may evict a model in use. The rest of a step takes free memory, and after such waits that of idle models.
 If another GPU has space, the larger replica starts there while the old one serves. Otherwise the server restarts.
 """
 
+import math
 from collections.abc import Callable
 from itertools import count
 from typing import Final, NamedTuple
@@ -20,7 +22,8 @@ from roost.cluster.replica import Replica
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.jobs import Job
-from roost.worker.core.memory.options import DENSE_FACTOR, STEP_TOKENS, CacheNeed
+from roost.worker.core.memory.choice import MIN_GROWTH
+from roost.worker.core.memory.options import DENSE_FACTOR, CacheNeed
 from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.memory.sizer import ModelSizer
 
@@ -30,12 +33,21 @@ LONG_PROMPT_TOKENS: Final = 12_000  # as an agent's, whose conversations are wor
 FULL_SHARE: Final = 0.5  # of a cache; beside less, a server's queue waits for compute
 
 
-def paged_need(size: AutoSize, prompt_tokens: int, max_tokens: int) -> CacheNeed:
-    """Return the cache that holds a whole request, given its estimated prompt and its limit (0: none). One that is too long needs none."""
-    if prompt_tokens > DENSE_FACTOR * size.context_limit:
-        return CacheNeed(required=1)
-    tokens = min(size.context_limit, round(DENSE_FACTOR * prompt_tokens) + (max_tokens or size.response_tokens))
-    return CacheNeed(tokens, tokens, MAX_CONTEXT_TOKENS if prompt_tokens > LONG_PROMPT_TOKENS else 0)
+def paged_need(size: AutoSize, prompt_tokens: int, max_tokens: int, *, is_counted: bool = False) -> CacheNeed:
+    """Return the cache that holds a whole request, given its estimated or counted prompt and its limit (0: none).
+
+    A prompt that looks too long requires none, until the server has counted or rejected it.
+    """
+    least_tokens, most_tokens = prompt_tokens, prompt_tokens
+    if not is_counted:
+        least_tokens, most_tokens = round(prompt_tokens / DENSE_FACTOR), round(prompt_tokens * DENSE_FACTOR)
+    ample = MAX_CONTEXT_TOKENS if prompt_tokens > LONG_PROMPT_TOKENS and least_tokens < size.context_limit else 0
+    if prompt_tokens >= size.context_limit:
+        return CacheNeed(required=1, ample=ample)
+    # If the low estimate is wrong, the server rejects a request with a limit. It would cut the response to one without.
+    required = least_tokens + max_tokens if max_tokens else prompt_tokens + size.response_tokens
+    likely = most_tokens + (max_tokens or size.response_tokens)
+    return CacheNeed(min(required, size.context_limit), min(likely, size.context_limit), ample)
 
 
 class _Replacement(NamedTuple):
@@ -62,32 +74,72 @@ class CacheGrowth:
     def replica_for(self, replica: Replica, need: CacheNeed, now: float, *, may_start: bool) -> Replica:
         """Return the replica for an arriving request that was meant for `replica`: one that holds it, if need be a new one."""
         residency = self._cache.get(replica)
-        if residency is None or (residency.can_hold(need.required) and not residency.is_replaced):
+        tokens = max(need.required, need.likely)
+        if residency is None or (residency.can_hold(tokens) and not residency.is_replaced):
             return replica
         for other in self._cache.replicas(residency.model):
             is_usable = other.is_serving or other.stage is Stage.LOADING
-            if is_usable and other.can_hold(need.required):
+            if is_usable and other.can_hold(tokens if not residency.is_replaced else need.required):
                 return other.replica
-        if not may_start or residency.can_hold(need.required):
+        if not may_start or residency.can_hold(tokens):
             return replica
-        return self._start_beside(residency, _needs(residency, need.required), now) or replica
+        return self._start_beside(residency, self._step_for(residency, need), now) or replica
 
     def prepare(self, job: Job, now: float) -> bool:
         """Restart the server of a job that is about to run, if it is too small. Return whether the job is back in the queue."""
-        residency = job.lease.residency
-        # The need is a generous estimate. Background work could wait long for a restart, so it first tries a cache that is likely to do.
-        if not residency.can_hold(job.lease.need.required // (2 if job.is_background else 1)):
-            return self.grow(job, job.lease.need.required, now)
-        if job.is_background or not self._has_lost_much(residency):
+        residency, need = job.lease.residency, job.lease.need
+        # Background work could wait long for a restart, so it first tries a cache that may do.
+        if not residency.can_hold(need.required // (2 if job.is_background else 1)):
+            return self._resizer.grow(job, self._step_for(residency, need), now)
+        if job.is_background:
             return False
+        if not residency.can_hold(need.likely):
+            step = self._step_for(residency, need)
+            if self._resizer.can_grow_freely(job, step, now):
+                return self._resizer.grow(job, step, now)
+        return self._has_lost_much(residency) and self._grow_after_waits(job, now)
+
+    def grow(self, job: Job, need: CacheNeed, context_tokens: int, now: float) -> bool:
+        """Restart a server that has rejected a job for its context of `context_tokens`. Return whether the job is back in the queue."""
+        residency = job.lease.residency
+        residency.stated_tokens = min(context_tokens, residency.stated_tokens or context_tokens)
+        return self._resizer.grow(job, self._step_for(residency, need), now)
+
+    def _step_for(self, residency: Residency, need: CacheNeed) -> CacheNeed:
+        """Return the need with which a server grows for a request, in the tokens of its sizes.
+
+        The server may state less than those sizes expect of its memory. The need then rises in proportion, so that it gets more bytes.
+        """
+        present = self._present_tokens(residency)
+        stated = residency.stated_tokens or residency.cache_tokens
+
+        def scaled(tokens: int) -> int:
+            if tokens <= stated:
+                return min(tokens, present)
+            return max(tokens, math.ceil(tokens * present / max(1, stated)))
+
+        required, likely = scaled(need.required), scaled(max(need.required, need.likely))
+        step = max(likely, GROWTH_FACTOR * (present or residency.cache_tokens))
+        return CacheNeed(required, likely, max(need.ample, GROWTH_FACTOR * step))
+
+    def _present_tokens(self, residency: Residency) -> int:
+        options = self._sizer.options_of(residency.replica)
+        return residency.cache_tokens if options is None or residency.option is None else options.sizes.tokens_of(residency.option)
+
+    def _grow_after_waits(self, job: Job, now: float) -> bool:
+        """Take as much of a whole step as free and idle memory hold. Return whether the job is back in the queue."""
+        residency, options = job.lease.residency, self._sizer.options_of(job.replica)
         self._sizer.demand[job.replica].forget_waits()
         self._sizer.demand[job.replica].outgrown_tokens = 0
-        step = _needs(residency, 0)[0]
-        return not self._start_beside(residency, [step], now) and self._resizer.grow(job, step, now)
-
-    def grow(self, job: Job, tokens: int, now: float) -> bool:
-        """Restart a job's server so that it holds `tokens`. Return whether that is possible; the job is then back in the queue."""
-        return any(self._resizer.grow(job, need, now) for need in _needs(job.lease.residency, tokens))
+        if options is None:
+            return False
+        present = max(self._present_tokens(residency), options.sizes.least)
+        required = self._step_for(residency, job.lease.need).required
+        step = CacheNeed(required, GROWTH_FACTOR * present, GROWTH_FACTOR**2 * present, is_earned=True)
+        if self._start_beside(residency, step, now):
+            return False
+        tokens = min(step.likely, self._sizer.for_restart(job.replica, options, step, now).option.tokens)
+        return tokens >= min(MIN_GROWTH * present, options.sizes.most) and self._resizer.grow(job, step._replace(likely=tokens), now)
 
     def _has_lost_much(self, residency: Residency) -> bool:
         demand = self._sizer.demand.get(residency.replica)
@@ -124,8 +176,8 @@ class CacheGrowth:
 
     # --- the larger replica first ---
 
-    def _start_beside(self, old: Residency, needs: list[CacheNeed], now: float) -> Replica | None:
-        """Start a replica for the first of `needs` that free memory holds. Return it, or None."""
+    def _start_beside(self, old: Residency, need: CacheNeed, now: float) -> Replica | None:
+        """Start a replica if free memory holds what is likely for it. Return it, or None."""
         spec, options = self._catalogue.get(old.model), self._sizer.options_of(old.replica)
         is_single = old.is_fixed or spec.copies.at_most > 0 or not spec.can_replicate
         is_changing = old.stage is not Stage.READY or self._cache.has_waiting or old.model in self._replacements
@@ -133,18 +185,16 @@ class CacheGrowth:
             return None
         taken = self._cache.replicas_of(old.model)
         replica = next(each for number in count(1) if (each := Replica(old.model, number)) not in taken)
-        for need in needs:
-            choice = self._sizer.for_start(replica, options, need, now)
-            tokens = choice.option.tokens
-            if choice.evicts or choice.shrunk or tokens < min(need.required, options.sizes.most) or tokens <= old.cache_tokens:
-                continue
-            try:
-                self._dispatcher.load_unasked(replica, choice.option.holding, need, _cause(old), now)
-            except RoostError:
-                return None
-            self._replacements[old.model] = _Replacement(old, replica)
-            return replica
-        return None
+        choice = self._sizer.for_start(replica, options, need, now)
+        tokens = choice.option.tokens
+        if choice.evicts or choice.shrunk or tokens < min(need.likely, options.sizes.most) or tokens <= self._present_tokens(old):
+            return None
+        try:
+            self._dispatcher.load_unasked(replica, choice.option.holding, need, _cause(old), now)
+        except RoostError:
+            return None
+        self._replacements[old.model] = _Replacement(old, replica)
+        return replica
 
     def review(self, now: float) -> None:
         """Retire the replicas whose larger successors are ready."""
@@ -154,14 +204,6 @@ class CacheGrowth:
                 self._dispatcher.retire(old, _cause(old), now)
             if new_replica not in self._cache.replicas_of(model) or (new is not None and new.stage is not Stage.LOADING):
                 del self._replacements[model]
-
-
-def _needs(residency: Residency, tokens: int) -> list[CacheNeed]:
-    """Return the needs to try in turn: a whole step, and else the least that helps."""
-    present = residency.cache_tokens
-    step = max(tokens, GROWTH_FACTOR * present)
-    ample = GROWTH_FACTOR * step
-    return [CacheNeed(step, step, ample), CacheNeed(max(tokens, present + STEP_TOKENS), ample=ample)]
 
 
 def _cause(old: Residency) -> Cause:

@@ -33,6 +33,12 @@ class RunOption(NamedTuple):
         footprint = self.holding.footprint
         return 0 if footprint is None else footprint.gpus
 
+    @property
+    def device_bytes(self) -> int:
+        """The memory on each of its GPUs, or its RAM if it has none."""
+        footprint = self.holding.footprint
+        return footprint.gpu_bytes if footprint is not None and footprint.gpus else self.holding.size_bytes
+
 
 @dataclass(frozen=True, slots=True)
 class CacheSizes:
@@ -61,6 +67,18 @@ class CacheSizes:
         good = bisect_left(between, True, key=lambda tokens: not is_good(self.option_for(tokens)))
         return self.option_for(between[good - 1]) if good else low
 
+    def tokens_of(self, running: RunOption) -> int:
+        """Return the cache that a running server's memory holds by these sizes, which may have been corrected since its start.
+
+        That is 0 if it has less memory than the least option.
+        """
+        if self.covering(running.tokens).device_bytes == running.device_bytes:
+            return min(max(running.tokens, self.least), self.most)
+        least = self.covering(0)
+        if least.device_bytes > running.device_bytes:
+            return 0
+        return self.largest(least, self.most, lambda option: option.device_bytes <= running.device_bytes).tokens
+
 
 @dataclass(frozen=True, slots=True)
 class ModelOptions:
@@ -88,18 +106,21 @@ class CacheNeed(NamedTuple):
 
     - `required`: a request cannot start or go on without it. It may evict models and push weights to RAM.
     - `likely`: it may take other models' spare cache.
-    - `ample`: it takes only free memory.
+    - `ample`: it takes only free memory. A server that is slow to shrink also leaves space for the models that were used lately.
     - `spare`: for each request that may come later and take a further slot. It takes only free memory, and leaves another model its share.
+
+    With `is_earned`, many requests have shown that `likely` is needed. It may then also evict models that have been idle for a while.
     """
 
     required: int = 0
     likely: int = 0
     ample: int = 0
     spare: int = 0
+    is_earned: bool = False
 
     def merged(self, other: CacheNeed) -> CacheNeed:
         """Return the need that covers both."""
-        return CacheNeed(*map(max, self, other, strict=False))
+        return CacheNeed._make(map(max, self, other, strict=False))
 
 
 NO_NEED: Final = CacheNeed()

@@ -87,7 +87,7 @@ class ModelResizer:
         if growth is _Growth.LATER:
             self._dispatcher.requeue(job, now, is_parked=True)
         else:
-            job.outgrown_tokens = tokens
+            job.outgrown = residency.option
             job.was_growth_required = need.required > tokens
             cause = cause or Cause("restarted", f"its requests needed more than its KV cache of {tokens} tokens")
             self._dispatcher.restart_for(job, now, cause, is_for_cache=True)
@@ -231,22 +231,25 @@ class ModelResizer:
     def _growth_for(self, job: Job, need: CacheNeed, now: float) -> _Growth:
         residency = job.lease.residency
         options = self._sizer.options_of(job.replica)
-        if options is None:
+        running = residency.option
+        if options is None or running is None or running.is_whole:
             return _Growth.NEVER
-        tokens = max(residency.cache_tokens, options.sizes.least)
-        wanted = min(max(need.required, need.likely), options.sizes.most)
-        is_more_urgent = need.required > tokens and not job.was_growth_required
-        if wanted <= tokens or (job.outgrown_tokens >= tokens and not is_more_urgent):  # its last restart has gained nothing
+        tokens = options.sizes.tokens_of(running) if running.is_paged else max(running.tokens, options.sizes.least)
+        is_required = need.required > tokens
+        # What is likely for a paged cache is a generous step, of which it takes what it can get.
+        wanted = min(need.required if running.is_paged and is_required else max(need.required, need.likely), options.sizes.most)
+        is_more_urgent = is_required and not job.was_growth_required
+        if wanted <= tokens or (not _has_grown(running, job.outgrown) and not is_more_urgent):  # its last restart has gained nothing
             return _Growth.NEVER
         larger = self._sizer.for_restart(job.replica, options, need, now).option
-        if larger.tokens < wanted or (need.required <= tokens and _leaves_gpus(larger, residency.option)):
+        if larger.tokens < wanted or (not is_required and _leaves_gpus(larger, running)):
             return _Growth.NEVER
         if not job.is_background:
             return _Growth.NOW
         is_used = now < residency.recent_until or residency.urgency != BACKGROUND
         if not is_used and self._sizer.for_restart(job.replica, options, need, now, is_background=True).option.tokens >= wanted:
             return _Growth.NOW
-        return _Growth.LATER if need.required > tokens else _Growth.NEVER
+        return _Growth.LATER if is_required else _Growth.NEVER
 
     def _is_worth_a_gpu(self, replica: Replica, options: ModelOptions, now: float) -> bool:
         choice = self._sizer.for_restart(replica, options, NO_NEED, now)
@@ -380,6 +383,13 @@ class ModelResizer:
         move = self._last_move.get(residency.replica)
         if move is not None and move[0] != residency.option:
             del self._last_move[residency.replica]
+
+
+def _has_grown(running: RunOption, before: RunOption | None) -> bool:
+    """Return whether a server is larger than `before`. A paged cache is compared in bytes, since its sizes may have been corrected."""
+    if before is None:
+        return True
+    return running.device_bytes > before.device_bytes if running.is_paged else running.tokens > before.tokens
 
 
 def _leaves_gpus(option: RunOption, running: RunOption | None) -> bool:

@@ -56,26 +56,26 @@ class ModelSizer:
         claim = self._claim(head.replica, options, need, now, is_generous=is_generous)
         view = self._view(head.replica, options, now, need.required if head.is_restart else 0, is_background=head.urgency == BACKGROUND)
         if options.sizes.covering(0).is_paged and is_generous and head.urgency != BACKGROUND:
-            claim = claim._replace(need=self._with_usual_size(head.replica, claim, view, now))
+            claim = claim._replace(need=self._with_usual_size(head, claim, now))
         if head.displaced and self._could_return(head.displaced, options.sizes.covering(need.required), view):
             claim = claim._replace(need=claim.need._replace(ample=0), is_generous=False)
         choice = choose(claim, view)
         return choice._replace(is_for_agents=claim.need.spare > 0)
 
-    def _with_usual_size(self, replica: Replica, claim: Claim, view: MemoryView, now: float) -> CacheNeed:
+    def _with_usual_size(self, head: Residency, claim: Claim, now: float) -> CacheNeed:
         """Return the need of a server that is slow to grow, and is therefore offered its last size.
 
-        It takes what its recent requests have needed. A further replica takes as much as one that has grown, or it would be of little use.
+        If several requests wait, it has earned what its recent ones have needed. A further replica has earned as much as one that has
+        grown, or it would be of little use.
         """
-        demand, sizes = self._demand_of(replica) or RecentDemand(), claim.options.sizes
+        replica = head.replica
+        demand = self._demand_of(replica) or RecentDemand()
         siblings = [each.option.tokens for each in self._table.siblings(replica) if each.option is not None]
         sibling_tokens = max([demand.peer_tokens, *siblings])
-        tokens = min(self.recent_tokens(replica, now), demand.sized_tokens)
-        if sibling_tokens >= 2 * sizes.least:
+        tokens = min(self.recent_tokens(replica, now), demand.sized_tokens) if len(head.leases) > 1 else 0
+        if sibling_tokens >= 2 * claim.options.sizes.least:
             tokens = max(tokens, sibling_tokens)
-        need = claim.need.merged(CacheNeed(ample=max(tokens, demand.sized_tokens)))
-        can_have = view.reclaimable.has_space_for(sizes.covering(tokens).holding)
-        return need.merged(CacheNeed(required=tokens)) if can_have else need
+        return claim.need.merged(CacheNeed(likely=tokens, ample=demand.sized_tokens, is_earned=tokens > claim.need.likely))
 
     def _could_return(self, displaced: tuple[ModelOrReplica, ...], option: RunOption, view: MemoryView) -> bool:
         """Return whether other workers' models that gave way to a load could come back beside it, with smaller caches.
@@ -134,9 +134,11 @@ class ModelSizer:
         if keeps_tool_call and not running.is_paged:
             tokens = max(tokens, round((1 + NEXT_TURN_SHARE) * self.agent_need(residency.replica, now).likely))
         smaller = sizes.covering(tokens)
-        if running.is_paged and (2 * smaller.tokens > running.tokens or now - residency.idle_since < self._restart_s(residency.model)):
-            return None  # it would be away for longer than it has been idle, or for little
-        return smaller if smaller.tokens < running.tokens else None
+        if not running.is_paged:
+            return smaller if smaller.tokens < running.tokens else None
+        # It must not be away for longer than it has been idle, or for little.
+        has_rested = now - residency.idle_since >= self._restart_s(residency.model)
+        return smaller if has_rested and 2 * smaller.tokens <= sizes.tokens_of(running) else None
 
     def can_replicate(self, model: str) -> bool:
         """Return whether the model's present entry allows several replicas."""
@@ -171,14 +173,29 @@ class ModelSizer:
             shrinkable = [each for each in shrinkable if each not in kept]
         surpluses = self._surpluses(shrinkable, now, keeps_tool_call=True)
         last_surpluses = self._surpluses(shrinkable, now, keeps_tool_call=False)
-        unloaded = self._unloaded(replica.model) if options.start_tokens else []
+        unloaded = self._unloaded(replica.model) if options.start_tokens else {}
+        returning, idle = [], []
+        if options.sizes.covering(0).is_paged:
+            returning = [holding for name, holding in unloaded.items() if self.recent_tokens(Replica(name), now)]
+            idle = [each for each in shrinkable if each not in kept and self._is_idle(each, now)]
+        without_idle = free.copy()
+        for each in idle:
+            without_idle.give(each.holding)
         has_others = bool(others or self._table.waiting.keys() - {replica})
         reclaimable = budget.free_beside(kept, budget.share.background_bytes if is_background else budget.share.most_bytes)
         leaving = self._table.siblings_to_displace(replica, options.sizes.covering(required).holding, kept) if required else ()
         for card in self._table.sibling_cards(replica, leaving):
-            free.cards[card] = reclaimable.cards[card] = 0
+            free.cards[card] = reclaimable.cards[card] = without_idle.cards[card] = 0
         beside_rival = self._beside_rival(options, free)
-        return MemoryView(free, reclaimable, surpluses, unloaded, beside_rival, has_others, last_surpluses)
+        view = MemoryView(free, reclaimable, surpluses, list(unloaded.values()), beside_rival, has_others, last_surpluses, returning)
+        if not idle:
+            return view
+        return view._replace(idle=[each.replica for each in sorted(idle, key=lambda each: each.last_use)], without_idle=without_idle)
+
+    def _is_idle(self, residency: Residency, now: float) -> bool:
+        if residency.stage is not Stage.READY or residency.is_in_use or residency.replica in self._table.waiting:
+            return False
+        return not self._is_protected(residency, now)
 
     def _surpluses(self, models: list[Residency], now: float, *, keeps_tool_call: bool) -> list[SurplusCache]:
         surpluses = []
@@ -202,20 +219,20 @@ class ModelSizer:
         if len(table.budget.pools) <= 2:
             return None
         running = [(each.cards, max(len(each.leases), each.stage is Stage.LOADING)) for each in table.resident.values()]
-        absent = [each.footprint.gpu_sizes for each in self._unloaded(replica.model) if each.footprint is not None]
+        absent = [each.footprint.gpu_sizes for each in self._unloaded(replica.model).values() if each.footprint is not None]
         return card_preference([pool.capacity_bytes for pool in table.budget.pools[1:]], running, absent)
 
-    def _unloaded(self, name: str) -> list[Holding]:
+    def _unloaded(self, name: str) -> dict[str, Holding]:
         table = self._table
         hidden = unlisted_names(self._catalogue.names)
-        holdings = []
+        holdings = {}
         for spec in islice(self._catalogue, MAX_ABSENT + len(hidden)):
             is_held = spec.name == name or bool(table.replicas_of(spec.name))
             if is_held or spec.base or not spec.memory_bytes or (spec.is_simulated and spec.name in hidden):
                 continue
             holding = Holding(spec.memory_bytes, spec.footprint)
             if table.budget.too_large(spec.name, holding) is None:
-                holdings.append(holding)
+                holdings[spec.name] = holding
         return holdings
 
     def _beside_rival(self, options: ModelOptions, free: FreeMemory) -> FreeMemory | None:

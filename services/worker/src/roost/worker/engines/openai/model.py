@@ -14,6 +14,7 @@ from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_met
 from roost.worker.engines.server_request import ServerTraits
 from roost.worker.engines.upstream.client import ServerOwner, UpstreamClient
 from roost.worker.engines.upstream.pool import ConnectionPool
+from roost.worker.engines.upstream.queries import count_prompt
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server, ServerKind
 from roost.worker.engines.upstream.slots import SlotPool
@@ -115,6 +116,9 @@ class OpenAIModel:
     async def cache_tokens(self) -> int | None:
         metrics = await self._metrics()
         return None if metrics is None else cache_tokens_in(metrics)
+
+    async def prompt_tokens(self, request: UpstreamBody) -> int:
+        return await count_prompt(self._upstream, request)
 
     async def server_load(self) -> ServerLoad | None:
         return server_load_in(await self._metrics() or "")

@@ -2,12 +2,27 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import Final
+
+from msgspec import Raw
 
 from roost.cluster.errors import InvalidField
-from roost.relay.json_fields import Fields, join_object, raw, split_object
-from roost.relay.routes import HttpRequest, Route
+from roost.relay.json_fields import Fields, join_object, raw, split_object, value_of
+from roost.relay.routes import CHAT, COMPLETIONS, TOKENIZE, HttpRequest, Route
 from roost.worker.engines.upstream.client import UpstreamClient
+from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.sse import StreamParser
+
+_PROMPT_FIELDS: Final = (
+    "prompt",
+    "messages",
+    "tools",
+    "documents",
+    "chat_template",
+    "chat_template_kwargs",
+    "add_generation_prompt",
+    "continue_final_message",
+)
 
 
 async def query(client: UpstreamClient, route: Route, fields: Mapping[str, object] | None, request_id: str) -> Fields:
@@ -23,3 +38,11 @@ async def query(client: UpstreamClient, route: Route, fields: Mapping[str, objec
     with suppress(InvalidField):
         return split_object(response) if status == 200 else {}
     return {}
+
+
+async def count_prompt(client: UpstreamClient, request: UpstreamBody) -> int:
+    """Return the tokens that vLLM or SGLang counts in a chat's or completion's prompt, or 0 if it does not. Raises EngineFailed."""
+    if request.route not in (CHAT, COMPLETIONS):
+        return 0
+    fields = {name: request.field(name, Raw) for name in _PROMPT_FIELDS if name in request.names}
+    return max(0, value_of(await query(client, TOKENIZE, fields, "count"), "count", int) or 0)

@@ -145,6 +145,7 @@ def sizing_for(whole: ModelSpec, entry: ModelSpec, facts: Facts, machine: Machin
         return None
     whole_bytes = limits[0]
     cache = _cache_bytes(entry, model, gpus, whole_bytes // gpus if gpus else 0)
+    cache = cache._replace(token=findings.token_bytes or cache.token)
     process_bytes = 0 if gpus else OTHER_PROCESSES_BYTES + CPU_PROCESS_BYTES
     fixed_bytes = _weights_and_extras(entry, model) + buffer_bytes + cache.fixed + process_bytes + findings.extra_bytes
     usable_share = 1.0 if gpus else 1.0 - GROWTH_SHARE
