@@ -75,8 +75,9 @@ def roost(server_environment, tmp_path_factory):
         yield roost
 
 
-def complete(roost, model, words=1):
-    return ok(roost.http.post("/v1/completions", json={"model": model, "prompt": "the " * words, "max_tokens": 2}))["usage"]
+def complete(roost, model, words=1, **fields):
+    body = {"model": model, "prompt": "the " * words, "max_tokens": 2, **fields}
+    return ok(roost.http.post("/v1/completions", json=body))["usage"]
 
 
 def engines(roost):
@@ -100,7 +101,7 @@ def test_a_long_prompt_makes_one_grow_and_leaves_the_other_alone(roost):
     assert roost.http.post("/v1/completions", json={"model": "smol", "prompt": "a " * 34_000, "max_tokens": 2}).status_code == 400
     assert engines(roost) == before  # no size holds that prompt
 
-    assert complete(roost, "smol", 12_000)["prompt_tokens"] >= 12_000
+    assert complete(roost, "smol", 12_000, max_tokens=8000, stop=[" ", "\n", "the"])["prompt_tokens"] >= 12_000
     complete(roost, "gpt2")
     assert roost.sizes()["smol"] > size
     assert (roost.loaded(), len(engines(roost) & before)) == ({"smol", "gpt2"}, 1)
