@@ -253,6 +253,9 @@ def test_the_worker_decides_how_and_whether_a_distributed_entry_runs(tmp_path):
         cluster.await_subscribers(3)
         assert [cluster.admin("get", "model", name).workers for name in ("script", "data")] == [("trusting",), ("wary",)]
         assert "vllm" in next(each.subscriber.presets for each in cluster.admin("status").subscribers if each.subscriber.name == "wary")
+        pasted = ("models", "add", "pasted", "--cluster", "--preset", "vllm", "--source", "path:weights", "--", "--port", "8000", "--model")
+        cluster.roost(*pasted, "org/other", code=2)
+        cluster.roost(*pasted, "/models/weights")
         cluster.roost("load", "script", "--worker", "wary", code=4)
         assert not list(tmp_path.glob("ran-*"))
         cluster.roost("load", "data", "--worker", "wary", code=1)  # the stand-in records its arguments and exits

@@ -45,7 +45,7 @@ def restarting_sibling(cache: ModelCache, residency: Residency) -> Residency | N
         if other.model != residency.model or other.replica == residency.replica:
             continue
         awaits_memory = other.stage is Stage.WAITING and other.is_restart
-        is_due = other.stage is Stage.READY and other.is_outdated and not other.is_replaced
+        is_due = other.stage is Stage.READY and other.is_outdated and not (other.is_replaced or other.is_draining)
         if other.stage is Stage.LOADING or awaits_memory or is_due:
             return other
     return None
