@@ -52,6 +52,19 @@ async def test_an_eviction_waits_for_a_start_on_its_gpu(tmp_path, server_gpus, m
         assert (during, ready(running)) == (before, {"b", "c"})
 
 
+async def test_an_overdue_start_lets_a_neighbour_load_and_neither_size_changes(tmp_path, server_gpus, monkeypatch):
+    gpus = server_gpus(CARD)
+    async with gpu_worker(tmp_path, gated("a", tmp_path) + preset("b", tmp_path, "vllm", 'size = "30MB"')) as running:
+        monkeypatch.setattr(running.runtime.core.expected, "overdue_start_s", lambda residency: 0.1 if residency.model == "a" else 600.0)
+        overdue = asyncio.create_task(complete(running, "a"))
+        await eventually(lambda: gpus.used(0))
+        neighbour = (await seen_by(running, "b"))["pid"]
+        (tmp_path / "gate").touch()  # its profiling now fails, since the free memory has changed
+        await overdue
+        assert neighbour in holders(gpus)[0]
+        assert gpus.used(0) == 70 * MB
+
+
 async def test_the_wait_for_a_gpu_is_neither_load_time_nor_limited_by_the_load_timeout(tmp_path, server_gpus, monkeypatch):
     gpus = server_gpus(CARD)
     async with gpu_worker(tmp_path, gated("a", tmp_path) + server("b", tmp_path, 20), load_timeout_s=777) as running:

@@ -42,6 +42,7 @@ from roost.worker.recipes.file_facts import have_changed, overwritten
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
 from roost.worker.recipes.reported import size_limits
+from roost.worker.recipes.servers.findings import names_memory
 from roost.worker.tasks import task_scope, until
 
 CLOSE_TIMEOUT_S = MAX_UNLOAD_SAVE_S + 10.0  # killing a child process takes milliseconds. An external engine has its own limits
@@ -134,6 +135,7 @@ class ModelHost:
         self._hosted: dict[int, _HostedModel] = {}
         self._loading: dict[Residency, asyncio.Timeout] = {}
         self._fallen_back: set[Replica] = set()  # the models whose latest load was on the CPU, because the GPUs were lost
+        self._disturbed: set[Replica] = set()  # those whose start is being repeated, because it shared its turn
         self._failed_files: dict[str, Versions] = {}  # by model: those of its last load, if that failed beside a serving replica
         self._tasks: asyncio.TaskGroup | None = None
         driver.add_observer(self._handle_effect, StartLoad, Close)
@@ -416,11 +418,26 @@ class ModelHost:
         if downloads_itself(entry):  # a restart has had no preflight, and the server would take the hub's latest commit
             entry = self.weights.pinned(entry)
             spec = replace(spec, hub_pin=entry.hub_pin)
-        model = await boundary.load(engine, replace(spec, size_limits=limits) if limits else spec)
+        model = await self._start_server(engine, residency, replace(spec, size_limits=limits) if limits else spec)
         await self._confirm_weights(residency, entry, model)
         if isinstance(model, ReportsSizes):
             self._recipes.set_size_report(recipe, model.size_report, has_loaded=True)
         return model
+
+    async def _start_server(self, engine: Engine, residency: Residency, spec: ModelSpec) -> LoadedModel:
+        """Start a model's server. Raises WrongMemoryEstimate, with the same memory, if a change beside it may have made it fail."""
+        is_repeat = residency.replica in self._disturbed
+        self._disturbed.discard(residency.replica)
+        try:
+            return await boundary.load(engine, spec)
+        except ModelLoadFailed as error:
+            output = self.logs.get(residency.replica)
+            lines = () if output is None else output.of_last_run()
+            if is_repeat or not residency.has_shared_turn or not any(map(names_memory, (error.why, *lines))):
+                raise
+            self._disturbed.add(residency.replica)
+            log.info("load_repeated", **log_fields(residency.replica), why="another server changed its GPU's memory during its start")
+            raise WrongMemoryEstimate(residency.holding.on(()), is_retry=residency.is_retry) from error
 
     async def _confirm_weights(self, residency: Residency, entry: ModelSpec, model: LoadedModel) -> None:
         """Close a model that has just loaded and raise ModelLoadFailed, unless its name stands for these weights."""
