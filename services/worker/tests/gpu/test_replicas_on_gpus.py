@@ -17,6 +17,8 @@ from roost.cluster.memory.victims import Victims
 from roost.cluster.models.replicas import replicas_of
 from roost.cluster.models.single_servers import is_single_server
 from roost.cluster.replica import Replica, further_replicas
+from roost.relay.routes import HttpChunk, HttpRequest
+from roost.worker.requests.generation import GenerationRequest
 
 
 @pytest.fixture
@@ -184,3 +186,51 @@ async def test_a_removed_model_loses_all_its_replicas(tmp_path, gpus):
         await running.reload()
         await eventually(lambda: "m" not in running.runtime.core.catalogue)
         assert holders(gpus) == [set(), set()]
+
+
+@pytest.mark.parametrize("is_stream", [True, False])
+async def test_a_frozen_replica_gets_nothing_until_it_responds_and_its_request_moves(tmp_path, gpus, monkeypatch, is_stream):
+    monkeypatch.setattr("roost.worker.engines.command.engine.MIN_STALL_S", 0.3)
+    monkeypatch.setattr("roost.worker.engines.command.model.MEASURE_S", 0.1)
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20)) as running:
+        first, second = await load_both(running)
+        body = json.dumps({"model": "m", "prompt": "hello", "stream": is_stream}).encode()
+        request = GenerationRequest("m", HttpRequest("/v1/completions", body, is_stream=is_stream), replica=1)
+        os.kill(first, signal.SIGSTOP)
+        try:
+            response = b"".join([each.body async for each in running.runtime.generate(request) if isinstance(each, HttpChunk)])
+            assert f'pid\\": {second}'.encode() in response
+            assert [each.overdue_s > 0 for each in replicas(running)] == [True, False]
+            assert (await ask(running, replica=1))["pid"] == second
+            assert not running.reporter.state().failing
+        finally:
+            os.kill(first, signal.SIGCONT)
+        await eventually(lambda: len(running.runtime.core.cache.serving("m")) == 2)
+        assert (await ask(running, replica=1))["pid"] == first
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+async def test_replaced_weights_restart_the_replicas_in_turn_and_no_caller_waits_for_a_start(tmp_path, gpus, is_broken):
+    weights, gate = tmp_path / "weights.bin", tmp_path / "gate"
+    weights.write_text("old")
+    gate.touch()
+    args = json.dumps([f"gate={gate}", f"fail_once={tmp_path / 'failure'}"])
+    async with gpu_worker(tmp_path, preset("m", tmp_path, "vllm", f'size = "20MB"\nargs = {args}', f"path:{weights}")) as running:
+        old = await load_both(running)
+        serving = set()
+        running.runtime.subscribe(lambda: serving.add(len(running.runtime.core.cache.serving("m"))))
+        gate.unlink()
+        if is_broken:
+            (tmp_path / "failure").write_text("unreadable weights")
+        (tmp_path / "new").write_text("newer")
+        (tmp_path / "new").replace(weights)
+        assert [(await ask(running, replica=number))["pid"] for number in (1, 2)] == [old[1]] * 2
+        gate.touch()
+        if is_broken:
+            await eventually(lambda: running.reporter.state().failing)
+            assert (await ask(running, replica=2))["pid"] == old[1]
+        else:
+            await eventually(lambda: replicas(running)[0].is_ready)
+            assert (await ask(running, replica=2))["pid"] not in old
+            await eventually(lambda: old[1] not in set().union(*holders(gpus)))
+        assert 0 not in serving

@@ -288,6 +288,14 @@ class WorkerCore:
         self._withdraw_turn(job, now)
         self._dispatcher.move_running(job, target, now)
 
+    def restart_behind(self, job: Job, target: Residency, now: float, cause: Cause) -> None:
+        """Like `move`, and restart the replica that the request leaves, although no caller then waits for it."""
+        residency = job.lease.residency
+        if residency.is_serving:
+            self._dispatcher.load_unasked(residency.replica, residency.holding, NO_NEED, cause, now)
+            self._dispatcher.mark_outdated(residency, cause)
+        self.move(job, target, now)
+
     def serving_sibling(self, job: Job) -> Residency | None:
         """Return the least busy of the model's other replicas that could run a request as they are."""
         siblings = [each for each in self.cache.serving(job.model) if each.replica != job.replica]

@@ -22,6 +22,7 @@ from roost.cluster.errors import (
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.cluster.models.auto_size import AutoSize
+from roost.cluster.replica import log_fields
 from roost.flow.stream_events import FinishReason
 from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import HttpChunk
@@ -31,6 +32,7 @@ from roost.worker.core.cache.residency import Cause
 from roost.worker.core.effects import Effect, Grant, Ready, Reject
 from roost.worker.core.jobs import Holder, Job
 from roost.worker.core.memory.options import STEP_TOKENS, CacheNeed
+from roost.worker.core.replicas import restarting_sibling
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.adapter_model import AdapterModel
@@ -107,6 +109,14 @@ class AdmittedRequest:
     has_begun: bool = False  # an attempt has finished its prefill
     is_answered: bool = False
     is_queued: bool = False  # it must wait for another grant
+    is_moving: bool = False  # that grant is another replica's
+    has_left_silence: bool = False  # it has moved off a silent replica, which it may do once
+
+    @property
+    def can_move(self) -> bool:
+        """Whether another replica could run it from the start, unnoticed by its caller."""
+        is_paused = self.resume is not None and self.resume.paused is not None
+        return not (self.has_begun or self.job.has_output or is_paused)
 
     def release_adapter(self) -> None:
         if self.adapter is not None:
@@ -174,6 +184,7 @@ class RequestAttempts:
         while not run.is_answered:
             loaded = self._host.loaded_spec(job)
             paused = None
+            is_leaving = False
             run.is_answered = True
             try:
                 async with aclosing(boundary.start(model, run.body, request.request_id, run.resume)) as events:
@@ -184,6 +195,8 @@ class RequestAttempts:
                             chunk = event if event.status < 400 or run.fit.lacks_memory else response_for_client(loaded, event)
                             yield recorder.count_chunk(request, job, progress, chunk)
                         elif isinstance(event, Stalled):
+                            if is_leaving := run.can_move and not run.has_left_silence and self._core.serving_sibling(job) is not None:
+                                break
                             recorder.handle_stall(request, job, progress, event)
                         elif isinstance(event, Paused):
                             paused = event
@@ -198,7 +211,9 @@ class RequestAttempts:
                             progress.prefill_progress(event.read, event.of)
             except Exception as error:  # noqa: BLE001 - it is raised unless it can be put right
                 self._put_right_or_raise(run, loaded, error)
-            if paused is not None:
+            if is_leaving:
+                self._leave_silent_replica(run)
+            elif paused is not None:
                 self._pause(run, paused)
             elif run.is_answered and progress.reason is FinishReason.LENGTH and not loaded.cache_tokens:
                 self._after_cut(run, loaded)
@@ -234,7 +249,8 @@ class RequestAttempts:
             if not job.lease.residency.can_hold(run.fit.doubtful_tokens(size)):  # no server should restart for a wrong estimate
                 run.fit.counted_tokens = await boundary.prompt_tokens(self._host.model_of(job.lease.residency), run.body)
             job.lease.need = run.fit.paged_need(size)  # more may be known of it now
-            if not self._core.growth.prepare(job, self._clock()):
+            is_too_small = not job.lease.residency.can_hold(job.lease.need.required)
+            if not ((is_too_small and self._joins_restart(run)) or self._core.growth.prepare(job, self._clock())):
                 return
             await self._wait_in_queue(run)
 
@@ -263,6 +279,14 @@ class RequestAttempts:
         self._core.work.restart(run.job, now)
 
     # --- what follows an attempt ---
+
+    def _leave_silent_replica(self, run: AdmittedRequest) -> None:
+        """Queue a request at a replica that serves. If that has just gone, the next attempt takes up the same call again."""
+        run.is_answered = False
+        if (sibling := self._core.serving_sibling(run.job)) is not None:
+            log.warning("silent_replica_left", **log_fields(run.job.replica), request_id=run.request.request_id)
+            self._core.move(run.job, sibling, self._clock())
+            run.is_queued = run.is_moving = run.has_left_silence = True
 
     def _pause(self, run: AdmittedRequest, paused: Paused) -> None:
         """Prepare the next attempt of a request that has ended a segment, or has found too little space in the KV cache."""
@@ -381,6 +405,10 @@ class RequestAttempts:
         run.release_adapter()
         run.is_queued = False
         await self._waiters.wait(run.job)
+        if run.is_moving:
+            run.is_moving = False
+            turn = None if run.job.prompt is None else run.job.prompt.turn
+            self._core.begin_turn(run.job, turn, run.request.hashes, self._clock())
         self._resizer.resumed(run.job, self._clock())
 
     async def _wait_for_cache(self, run: AdmittedRequest, paused: Paused) -> None:
@@ -394,9 +422,30 @@ class RequestAttempts:
             log.info("waited_for_kv_cache", model=job.model, request_id=run.request.request_id, seconds=seconds, lacks_memory=lacks_memory)
 
     async def _reconcile(self, run: AdmittedRequest) -> None:
-        """Restart the request's model if it does not run by its recipe."""
-        if (cause := self._preparation.restart_cause(run.job.replica)) is not None:
-            await self._restart_for(run, cause)
+        """Restart the request's replica if it does not run by its recipe. Replicas take turns, and a sibling serves meanwhile."""
+        job = run.job
+        while (cause := self._preparation.restart_cause(job.replica)) is not None and not self._serves_until_turn(job):
+            if not run.can_move or (sibling := self._core.serving_sibling(job)) is None:
+                await self._restart_for(run, cause)
+                return
+            self._core.restart_behind(job, sibling, self._clock(), cause)
+            run.is_moving = True
+            await self._wait_in_queue(run)
+
+    def _serves_until_turn(self, job: Job) -> bool:
+        """Return whether a replica that is due to restart goes on for now, because a sibling is starting or could not load its files."""
+        residency = job.lease.residency
+        must_wait = restarting_sibling(self._core.cache, residency) is not None or self._host.has_unloadable_files(job.replica)
+        return must_wait and residency.is_serving and self._preparation.may_serve_until_turn(job.replica)
+
+    def _joins_restart(self, run: AdmittedRequest) -> bool:
+        """Queue a request that needs a restart at a sibling that is starting anyway, so that its own replica stays up. Return whether."""
+        residency, now = run.job.lease.residency, self._clock()
+        if not (run.can_move and residency.is_serving) or (sibling := self._core.awaited_sibling(residency, now)) is None:
+            return False
+        self._core.move(run.job, sibling, now)
+        run.is_moving = True
+        return True
 
     async def _ready_model(self, run: AdmittedRequest) -> LoadedModel | AdapterModel:
         """Return the model or adapter to send a request to, after any restart for the settings, adapter or mode that it needs."""
@@ -412,10 +461,12 @@ class RequestAttempts:
             if not boundary.has_modes(base := self._host.model(job)) or (embeds := await base.mode_for(run.body)) is None:
                 return run.adapter or self._host.model(job)
             recipes.set_embeds(job.replica, embeds=embeds)
-            await self._reconcile(run)
+            if (cause := recipes.restart_cause(job.replica)) is not None:
+                await self._restart_for(run, cause)
 
     async def _restart_for(self, run: AdmittedRequest, cause: Cause) -> None:
         """Restart the request's model with its present recipe, and wait until the request may run again."""
         run.release_adapter()
-        self._core.restart_for(run.job, self._clock(), cause)
+        if not self._joins_restart(run):
+            self._core.restart_for(run.job, self._clock(), cause)
         await self._wait_in_queue(run)

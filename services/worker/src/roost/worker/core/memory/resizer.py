@@ -14,6 +14,7 @@ from roost.worker.core.memory.choice import is_as_fast
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions, RunOption
 from roost.worker.core.memory.sizer import ModelSizer
 from roost.worker.core.memory.waits import CacheWaits
+from roost.worker.core.replicas import restarting_sibling
 
 QUIET_RESTARTS: Final = 3  # a model restarts unasked once it has been idle, and the gain possible, for this many of its restart times
 CROWDED_RESTARTS: Final = 3  # a model that is never idle grows once requests have waited for each other this many times as long
@@ -242,7 +243,8 @@ class ModelResizer:
         if wanted <= tokens or (not _has_grown(running, job.outgrown) and not is_more_urgent):  # its last restart has gained nothing
             return _Growth.NEVER
         larger = self._sizer.for_restart(job.replica, options, need, now).option
-        if larger.tokens < wanted or (not is_required and _leaves_gpus(larger, running)):
+        costs_too_much = _leaves_gpus(larger, running) or restarting_sibling(self._cache, residency) is not None  # for a mere wish
+        if larger.tokens < wanted or (not is_required and costs_too_much):
             return _Growth.NEVER
         if not job.is_background:
             return _Growth.NOW
@@ -346,6 +348,8 @@ class ModelResizer:
         running = residency.option
         options = self._sizer.options_of(replica)
         if running is None or options is None:
+            return False
+        if restarting_sibling(self._cache, residency) is not None:
             return False
         recent = self._sizer.recent_tokens(replica, now)
         is_crowded = self._is_crowded(replica)
