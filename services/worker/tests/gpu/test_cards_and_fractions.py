@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 pytestmark = pytest.mark.slow
 
 FRACTIONS = {"vllm": "--gpu-memory-utilization", "sglang": "--mem-fraction-static"}
+LONG_WORDS = 9000  # a prompt that makes a server take its activations
 GB12, GB24 = 12.884, 25.757
 RERANKER = '{"architectures": ["Qwen3ForSequenceClassification"], "is_original_qwen3_reranker": true}'
 WHISPER = dict.fromkeys(["hidden_size", "num_attention_heads", "num_key_value_heads"]) | {"model_type": "whisper", "num_mel_bins": 128}
@@ -35,8 +36,8 @@ async def ask(running, model, words=1):
     return seen | {"flags": dict(pairwise(seen["argv"]))}
 
 
-async def starts_for(running, models):
-    return len({(await ask(running, name))["pid"] for name in models})
+async def starts_for(running, models, words=1):
+    return len({(await ask(running, name, words))["pid"] for name in models})
 
 
 @pytest.mark.parametrize(("small_gb", "order"), [(1.5, "abab"), (8.05, "baba")])
@@ -71,8 +72,9 @@ async def test_a_model_that_needs_three_cards_gets_a_pipeline(tmp_path, cards, m
 async def test_models_with_a_stated_fraction_share_a_card_and_each_gets_that_much(tmp_path, cards, kind):
     gpus = cards(80)
     async with worker(tmp_path, "".join(unsized(name, tmp_path, FRACTIONS[kind], "0.3", kind=kind) for name in "ab")) as running:
-        assert await starts_for(running, "abab") == 2
-        assert gpus.used(0) == pytest.approx(48 * GB, rel=0.03)
+        assert await starts_for(running, "abab", LONG_WORDS) == 2
+        beyond_gb = 2 if kind == "sglang" else 0  # its activations are outside its fraction
+        assert gpus.used(0) == pytest.approx((48 + beyond_gb) * GB, rel=0.03)
     assert not gpus.failures()
 
 
@@ -80,7 +82,7 @@ async def test_a_stated_fraction_is_the_same_size_on_a_smaller_card(tmp_path, ca
     gpus = cards(40, 80)
     catalogue = unsized("a", tmp_path, FRACTIONS["vllm"], "0.9") + unsized("b", tmp_path, FRACTIONS["vllm"], "0.3")
     async with worker(tmp_path, catalogue) as running:
-        assert await starts_for(running, "abab") == 2
+        assert await starts_for(running, "abab", LONG_WORDS) == 2
         assert [gpus.used(0), gpus.used(1)] == pytest.approx([24 * GB, 72 * GB], rel=0.03)
 
 
@@ -103,7 +105,7 @@ async def test_a_whole_card_gives_what_plain_vllm_takes_within_the_workers_share
     gpus = cards(80)
     with capture_logs() as logs:
         async with worker(tmp_path, unsized("a", tmp_path, f"vllm={version}"), gpu_share=share) as running:
-            await ask(running, "a")
+            await ask(running, "a", LONG_WORDS)
             assert gpus.used(0) == pytest.approx(used_gb * GB, rel=0.01)
     assert "gpu_not_used" not in [line["event"] for line in logs]
 

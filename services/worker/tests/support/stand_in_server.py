@@ -6,8 +6,8 @@ and "grow=MB" makes it allocate memory. For prompts that make it freeze or take 
 
 On stand-in GPUs, `vram=MB` takes that much in all, divided among the visible cards, and the prompt "vram=MB" takes more.
 With --gpu-memory-utilization or --mem-fraction-static it sizes its memory as vLLM or SGLang does, and makes their checks; see `profile`.
-`vllm=VERSION` is 0.32, which refuses to start if its fraction is not free, or 0.36, which takes what there is.
-`activations=BYTES` of each card are taken only by long prompts, and kept; if the card lacks them, the server dies. See `take_activations`.
+`vllm=0.36`, the default with `kv`, takes what is free of its fraction. `vllm=0.32` refuses to start unless all of it is free.
+Only long prompts take `activations=BYTES` of each card, by default 1 GB with `kv`. If the card lacks them, the server dies.
 `gate=FILE` holds up that step until the file exists. `fail_once=FILE` exits with the file's text, and removes the file.
 `download=FILE` keeps writing to a file until the gate opens.
 `kv=FIXED_BYTES,TOKEN_BYTES,CONTEXT` gives it a KV cache as vLLM has, with its errors, listing and metrics; a token is a word.
@@ -30,8 +30,8 @@ from pathlib import Path
 FAULTS = dict(word.partition("=")[::2] for word in sys.argv[2:])
 FLAGS = dict(itertools.pairwise(sys.argv))
 IS_SGLANG = "--mem-fraction-static" in FLAGS
-MEASURES_CACHE = FAULTS.get("vllm", "0.32") != "0.32"
-ACTIVATION_BYTES = int(FAULTS.get("activations", 0))
+MEASURES_CACHE = FAULTS.get("vllm", "0.36" if "kv" in FAULTS else "0.32") != "0.32"
+ACTIVATION_BYTES = int(FAULTS.get("activations", 10**9 if "kv" in FAULTS else 0))
 STEP_TOKENS = 8192  # the longest step of a prefill
 MARGIN_BYTES = 2**30  # that vLLM 0.36 leaves free on a card of a real size
 held = [b"x" * int(FAULTS.get("mb", 0)) * 1_000_000]
