@@ -1,53 +1,14 @@
-"""Play seeds, each in a fork of this process, and print a line of JSON for each. Exit with 1 if any has a violation."""
+from functools import partial
 
-import argparse
-import gc
-import json
-import os
-import sys
-import tempfile
-from pathlib import Path
-
-from virtual_cluster import machine
+from virtual_cluster.seeds import main
 
 
-def print_log(events):
-    lines = [(float(each.split()[0]), f"== {each.partition(' ')[2]}") for each in events]
-    lines += [(at, f"{process and process.name} {level} {fields}") for at, process, level, fields in machine.log_lines]
-    for at, text in sorted(lines, key=lambda line: line[0]):
-        print(f"{at:.3f} {text}", file=sys.stderr)
-
-
-def main():
-    parser = argparse.ArgumentParser(prog="python -m virtual_cluster")
-    parser.add_argument("first", type=int)
-    parser.add_argument("last", type=int, nargs="?")
-    parser.add_argument("--log", action="store_true")
-    options = parser.parse_args()
-    if os.environ.get("PYTHONHASHSEED") != "0":  # or sets of texts would have another order each time
-        os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})
-    for name in [name for name in os.environ if name.startswith(("ROOST_", "XDG_", "OTEL_"))]:
-        del os.environ[name]
-    machine.install()
+def prepare(shared):
     from tiny_gguf import write_tiny_gguf
 
     from virtual_cluster.run import play
 
-    has_failed = False
-    with tempfile.TemporaryDirectory() as shared:
-        weights = write_tiny_gguf(Path(shared, "weights.gguf"), trained=4096)
-        gc.freeze()
-        for seed in range(options.first, (options.last or options.first) + 1):
-            with tempfile.TemporaryDirectory() as folder:
-                if not (child := os.fork()):
-                    os.environ["HOME"] = tempfile.tempdir = folder
-                    result = play(seed, Path(folder), weights)
-                    if options.log:
-                        print_log(result["events"])
-                    print(json.dumps(result), flush=True)
-                    os._exit(bool(result["violations"]))  # a killed service's `finally` blocks must not run
-                has_failed |= os.waitpid(child, 0)[1] != 0
-    sys.exit(has_failed)
+    return partial(play, weights=write_tiny_gguf(shared / "weights.gguf", trained=4096))
 
 
-main()
+main("virtual_cluster", prepare)

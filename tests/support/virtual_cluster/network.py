@@ -127,7 +127,7 @@ class Connection(asyncio.Transport):
             del self._context[current].resources[self]
             if last is not None:
                 self._send(last)
-            self._loop.call_soon(lambda: self._protocol and self._protocol.connection_lost(error), context=self._context)
+            self._loop.call_soon(lambda: self._protocol is None or self._protocol.connection_lost(error), context=self._context)
 
     def close(self):
         self._end(END)
