@@ -100,6 +100,17 @@ async def test_activations_that_come_late_find_their_memory_on_a_full_card(tmp_p
     assert not gpus.failures()
 
 
+@pytest.mark.parametrize(("kind", "kept_gb"), [("vllm", 24), ("sglang", 26)])
+async def test_a_stated_size_stays_reserved_with_its_activations(tmp_path, cards, kind, kept_gb):
+    cards()
+    async with worker(tmp_path, unsized("a", tmp_path, f"activations={2 * GB}", kind=kind, more='size = "24GB"')) as running:
+        await ask(running, "a")
+        history = lambda: running.runtime.preparation.recipes["a"].facts.gpu  # noqa: E731
+        await eventually(lambda: any(is_complete for _, is_complete in history().measured.values()))
+        assert pool(running, 0).used_bytes >= kept_gb * GB
+        assert running.runtime.host.device_of("a").gpu_bytes >= kept_gb * GB
+
+
 async def test_a_failure_that_names_no_memory_evicts_nobody(tmp_path, cards):
     cards()
     async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, "exit")) as running:

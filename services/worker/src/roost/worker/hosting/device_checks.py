@@ -64,7 +64,8 @@ class DeviceChecks:
                 return ObservedDevice(ON_CPU)
             return ObservedDevice(ON_GPU, residency.size_bytes if footprint is None else sum(footprint.gpu_sizes))
         if self._gpus is not None and (measured_bytes := self._gpus.measured_bytes(residency)):
-            return ObservedDevice(ON_GPU, min(measured_bytes, residency.size_bytes))
+            held_bytes = max(measured_bytes, self._gpus.limit_bytes(residency))  # or the unfilled part would be shown as RAM
+            return ObservedDevice(ON_GPU, min(held_bytes, residency.size_bytes))
         is_confined_to_cpu = recipe.spec.gpus == 0 or not engine_kind(recipe.spec.engine).is_external
         return ObservedDevice(ON_CPU if is_confined_to_cpu else ON_UNKNOWN)
 

@@ -211,6 +211,11 @@ class GpuLoads:
         usage = self._usages.get(residency.key)
         return 0 if usage is None else sum(usage.measured.values())
 
+    def limit_bytes(self, residency: Residency) -> int:
+        """Return the GPU memory that a server keeps although it may fill it only later, or 0."""
+        usage = self._usages.get(residency.key)
+        return 0 if usage is None else sum(usage.limit_bytes.values())
+
     def expect_growth(self, residency: Residency) -> None:
         """Record that a model is running requests, which may add to its GPU memory."""
         if (usage := self._usages.get(residency.key)) is not None:
