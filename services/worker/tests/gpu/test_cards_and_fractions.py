@@ -68,6 +68,14 @@ async def test_a_model_that_needs_three_cards_gets_a_pipeline(tmp_path, cards, m
         assert all(holders(gpus))
 
 
+async def test_a_model_across_unequal_cards_fills_the_smaller_one(tmp_path, cards):
+    gpus = cards(48, 80)
+    async with worker(tmp_path, unsized("a", tmp_path, weights_gb=70)) as running:
+        await ask(running, "a", LONG_WORDS)
+        assert 43 * GB < gpus.used(0) == gpus.used(1)
+    assert not gpus.failures()
+
+
 @pytest.mark.parametrize("kind", FRACTIONS)
 async def test_models_with_a_stated_fraction_share_a_card_and_each_gets_that_much(tmp_path, cards, kind):
     gpus = cards(80)

@@ -76,7 +76,8 @@ def profile():
         return dict.fromkeys(before, int(sglang * min(before.values())))
     if vllm and free_bytes() != before:
         sys.exit("AssertionError: Error in memory profiling.")
-    return {card: vllm_share(vllm, gpus.cards[card]["total"], free) for card, free in before.items() if vllm}
+    shares = {card: vllm_share(vllm, gpus.cards[card]["total"], free) for card, free in before.items() if vllm}
+    return dict.fromkeys(shares, min(shares.values(), default=0))  # every card gets the smallest cache
 
 
 def vllm_share(fraction, total, free):

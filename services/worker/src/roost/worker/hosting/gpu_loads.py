@@ -101,7 +101,12 @@ class GpuLoads:
     def on_cards(self, spec: ModelSpec, cards: tuple[int, ...], *, is_retry: bool = False) -> ModelSpec:
         """Return `spec` limited to the GPUs with these indexes."""
         intended, reader = replace(spec.gpu_setup or GpuSetup(), is_retry=is_retry), self._monitor.reader
-        return replace(spec, gpu_setup=setup_on(cards, intended, reader.cards, reader.variable))
+        setup = setup_on(cards, intended, reader.cards, reader.variable)
+        if cards and spec.preset == "vllm" and not (spec.command or has_flag(spec.args, "--data-parallel-size", "-dp", "--config")):
+            # One engine gives every GPU the cache of the one with the least memory, so a larger GPU never fills its fraction.
+            smallest_bytes = min(reader.cards[gpu].total_bytes for gpu in cards)
+            setup = replace(setup, fraction=min(1.0, setup.reserved_bytes / smallest_bytes))
+        return replace(spec, gpu_setup=setup)
 
     async def _load_on(
         self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], load: Callable[[ModelSpec], Awaitable[LoadedModel]]
