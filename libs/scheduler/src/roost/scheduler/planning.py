@@ -8,8 +8,9 @@ from collections.abc import Callable, Collection
 
 from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.memory.victims import Victims
+from roost.cluster.replica import Replica
 from roost.scheduler.config import SchedulerConfig
-from roost.scheduler.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect
+from roost.scheduler.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect, RerouteEffect
 from roost.scheduler.placer import Placer
 from roost.scheduler.plans.background import BackgroundPlanner, owner_of
 from roost.scheduler.plans.plan import Plan, PlannedLoad
@@ -62,8 +63,22 @@ class Planner:
         """Start loading an extra replica, if one is justified, for a request that remains in the scheduler's queue."""
         for plan in self._plans:
             self._start_charged_load(plan.on_deferred(request, deferral, now), request, now)
+        if deferral.in_place_of:
+            self._reroute_queues(deferral.replicate_to, deferral.in_place_of)
         if deferral.read_ahead_on:
             self._start_read_ahead(deferral.read_ahead_on, request.model)
+
+    def _reroute_queues(self, node_id: str, victims: tuple[Replica, ...]) -> None:
+        """Send the requests that are queued for spare replicas to other workers, so that only the running ones delay the evictions."""
+        fleet = self._placer.fleet
+        worker = fleet.get(node_id)
+        if worker is None or not worker.unreported_loads():
+            return
+        most = worker.queue_depth + worker.state.slots  # the queue may have grown since the report
+        for victim in victims:
+            if any(each.node_id != node_id for each in fleet.ready_on(victim.model).values()):
+                address = worker.record_of(victim).address_of(victim.model)
+                self._emit(RerouteEffect(node_id, address, "its replica gives way to a model that has none", most))
 
     def _start_read_ahead(self, node_id: str, model: str) -> None:
         """Have a worker prepare for the first model that waits for it."""

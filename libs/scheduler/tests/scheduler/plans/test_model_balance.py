@@ -21,6 +21,7 @@ def holding(node_id: str, models: str, **fields: object) -> WorkerState:
 
 
 IDLE_C = UNEVEN | {"c": 0}
+TOO_MANY = {"b": 0.1, "d": 0.1}  # with these in use too, the models must take turns
 
 
 def planned_loads(rates: Mapping[str, float], other: WorkerState, waited_s: float = 100.0, queued_model: str = "b") -> list[str]:
@@ -50,9 +51,10 @@ def test_a_model_moves_if_that_evens_out_worker_load(rates: Mapping[str, int], c
 @pytest.mark.parametrize(
     ("rates", "changes"),
     [
-        pytest.param({"a": 15, "c": 3}, ["quiet: a for c"], id="the other's queue grows without end"),
-        pytest.param({"a": 9, "c": 3}, [], id="the other's worker keeps up"),
-        pytest.param({"a": 15, "c": 7}, [], id="it is too busy to take turns"),
+        pytest.param(TOO_MANY | {"a": 15, "c": 3}, ["quiet: a for c"], id="the other's queue grows without end"),
+        pytest.param(TOO_MANY | {"a": 9, "c": 3}, [], id="the other's worker keeps up"),
+        pytest.param(TOO_MANY | {"a": 15, "c": 7}, [], id="it is too busy to take turns"),
+        pytest.param({"a": 15, "c": 3}, [], id="each model in use can have a first replica"),
     ],
 )
 def test_a_model_gives_up_a_dedicated_worker_only_to_a_model_with_too_few(rates: Mapping[str, int], changes: list[str]) -> None:

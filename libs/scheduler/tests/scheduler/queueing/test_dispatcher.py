@@ -180,11 +180,11 @@ def test_a_queue_is_served_before_its_requests_time_out_however_long_loads_take(
     ("still_wait", "goes_to"),
     [
         pytest.param(0, "b", id="no queue for the other model"),
-        pytest.param(1, "b", id="one waits for it"),
+        pytest.param(1, None, id="one waits for it"),
         pytest.param(30, None, id="many wait for it"),
     ],
 )
-def test_a_queue_gets_no_replica_that_evicts_a_model_with_a_long_queue(still_wait: int, goes_to: str | None) -> None:
+def test_a_queue_gets_no_replica_that_evicts_the_only_replica_of_a_model_with_a_queue(still_wait: int, goes_to: str | None) -> None:
     harness = Harness(holding("a", "llama-7b", slots=1), holding("b", "phi-2", slots=1))
     for number in range(60):
         harness.submit(f"llama-{number}")

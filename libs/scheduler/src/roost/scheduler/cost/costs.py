@@ -15,6 +15,7 @@ from roost.scheduler.cost.eviction import EvictionCosts
 from roost.scheduler.cost.memory import EvictionForecast
 from roost.scheduler.cost.neighbours import requests_if_alone, running_beside
 from roost.scheduler.cost.queueing_theory import mean_queue
+from roost.scheduler.cost.surplus_memory import MemoryClaims
 from roost.scheduler.cost.work import Prospect, queued_share
 from roost.scheduler.cost.workloads import UNMEASURED_TURN_TOKENS, scaled
 from roost.scheduler.state.candidate import Candidate, Estimate, Group
@@ -219,6 +220,7 @@ class CostModel:
         self.estimates = eviction.estimates
         self.demand = eviction.demand
         self.prospects = Prospects(fleet, eviction)
+        self.claims = MemoryClaims(fleet, eviction)
         self._fleet = fleet
         self._backlog = Backlog(eviction.demand)
 

@@ -153,6 +153,10 @@ class EvictionCosts:
         order = self._eviction_order(worker, self.named_victims(candidate, model), tuple(self._expected_memory(worker).placed))
         return self.victims_for(candidate, model, order)
 
+    def pending_victims(self, worker: Candidate) -> list[Replica]:
+        """Return the replicas that the worker will evict for the loads that wait for memory."""
+        return list(self._expected_memory(worker).evicted)
+
     def may_be_evicted(self, candidate: Candidate, model: str) -> bool:
         """Return whether a loaded model may be evicted to make room for a load that the scheduler has just assigned to this worker."""
         worker = candidate.host

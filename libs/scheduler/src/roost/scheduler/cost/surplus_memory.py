@@ -1,15 +1,25 @@
-"""Track how much of the cluster's memory is left for extra replicas, after setting some aside for models that are not loaded yet."""
+"""Divide the cluster's memory between models' first replicas and their spare ones.
+
+`SurplusMemory` sets free memory aside for models that are not loaded yet. `MemoryClaims` decides who gives way once memory is full.
+"""
 
 import math
-from collections.abc import Iterator
-from itertools import accumulate
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, chain
+from typing import NamedTuple
 
+from roost.cluster.decision import NO_TENANT, PlacementRequest, Tenant
+from roost.cluster.replica import Replica
 from roost.cluster.tracking.worker_memory import empty_memory
 from roost.scheduler.cost.eviction import EvictionCosts
+from roost.scheduler.cost.memory import Victim
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.fleet import Fleet
 
 CACHE_TTL_S = 0.25
+CLAIM_RULE = "replacement-cost"
+MAX_USES = 10_000  # pairs of a model and a tenant
+MAX_HOLDERS = 16  # workers on which to look for replicas that give way
 
 
 class SurplusMemory:
@@ -71,3 +81,199 @@ class SurplusMemory:
                 continue
             if not is_known or eviction.demand.rate(name, now) * eviction.demand.window_s > self._tuning.reserve_min_requests:
                 yield eviction.estimates.size_bytes(worker, name)
+
+
+class Displacement(NamedTuple):
+    """A worker on which a model's first replica can load, and the replicas that give way to it."""
+
+    worker: Candidate
+    victims: tuple[Replica, ...]
+
+
+class _Census(NamedTuple):
+    """Who uses the cluster's memory. A model's bytes are split evenly between the tenants that use it."""
+
+    as_of: float
+    in_use: frozenset[str]
+    replicas: int
+    spares: int
+    tenants_of: dict[str, list[Tenant]]
+    held_bytes: dict[str, float]  # by tenant name
+
+
+class MemoryClaims:
+    """Ranks the claims to full memory, where prices alone would favour whoever has the most requests.
+
+    - A model's first replica comes before another model's spare one. It displaces the spare, and no spare displaces it while it is in use.
+    - That holds while there are enough replicas for each model in use to have one. With more models, they take turns in any case, and
+      would leave a busy one a single replica. Spare replicas then keep up to `spare_replica_share` of all, and prices decide the rest.
+    - A tenant's first replica displaces the models of a tenant that holds more memory for its weight, and not those of one that holds less.
+    """
+
+    def __init__(self, fleet: Fleet, eviction: EvictionCosts) -> None:
+        self._tuning = fleet.tuning
+        self._fleet = fleet
+        self._eviction = eviction
+        self._used_at: dict[tuple[str, Tenant], float] = {}
+        self._cached = _Census(-math.inf, frozenset(), 0, 0, {}, {})
+
+    def record_use(self, model: str, tenant: Tenant) -> None:
+        """Note that a tenant's request for the model was placed."""
+        if len(self._used_at) >= MAX_USES:
+            self._used_at.clear()
+        self._used_at[model, tenant] = self._eviction.now
+
+    def keeps_from_spare(self, model: str) -> bool:
+        """Return whether the model has only one replica, which no spare replica of another model may displace."""
+        if len(self._fleet.ready_on(model)) > 1:
+            return False
+        census = self._census()
+        is_kept = model in census.in_use and self._do_firsts_lead(census, len(census.in_use), census.spares + 1)
+        return is_kept and self._fleet.rules.apply(CLAIM_RULE)
+
+    def evicts_better_claim(self, candidate: Candidate, request: PlacementRequest) -> bool:
+        """Return whether a load for the request on this worker would evict a replica that has the better claim."""
+        is_spare = self._fleet.replica_count(request.model) > 0
+        if not is_spare and request.tenant is None:
+            return False
+        victims = [each.replica.model for each in self._eviction.predicted_victims(candidate, request.model) or ()]
+        if is_spare and any(self.keeps_from_spare(model) for model in victims):
+            return True
+        if len(victims) < len(candidate.host.statuses):  # a worker that has a choice keeps each tenant's share itself
+            return False
+        return any(self._is_of_poorer_tenant(model, request) for model in victims) and self._fleet.rules.apply(CLAIM_RULE)
+
+    def would_evict_model_in_use(self, candidate: Candidate, model: str) -> bool:
+        """Return whether loading the model on this worker would take the only replica of a model in use."""
+        victims = [each.replica.model for each in self._eviction.predicted_victims(candidate, model) or ()]
+        return any(len(self._fleet.ready_on(name)) <= 1 and name in self._census().in_use for name in victims)
+
+    def displacement_for(self, request: PlacementRequest, *, only_spares: bool) -> Displacement | None:
+        """Find the cheapest replicas that must give way to the first replica of the request's model. Return None if there are none.
+
+        Without `only_spares`, they may be the only replicas of another tenant's models.
+        """
+        fleet, census = self._fleet, self._census()
+        do_spares_yield = self._do_firsts_lead(census, len(census.in_use | {request.model}), census.spares)
+        spares = self._spares_for(request) if do_spares_yield and census.spares else []
+        # Spare replicas go first, whoever holds them.
+        found = self._cheapest_among(spares, request)
+        if found is None and not only_spares and (excess := self._of_richer_tenants(request)):
+            found = self._cheapest_among(spares + excess, request)
+        return found if found is not None and fleet.rules.apply(CLAIM_RULE) else None
+
+    def _do_firsts_lead(self, census: _Census, models: int, spares: int) -> bool:
+        return models <= census.replicas or spares > self._tuning.spare_replica_share * census.replicas
+
+    def _spares_for(self, request: PlacementRequest) -> list[tuple[Candidate, str]]:
+        """Return the replicas beyond each model's first, or beyond its `min_copies`.
+
+        Those that stay are chosen by name, so that schedulers which do not yet know of each other's loads cannot take them all.
+        """
+        fleet = self._fleet
+        spares: list[tuple[Candidate, str]] = []
+        for model in fleet.ready_models():
+            ready = fleet.ready_on(model)
+            if len(ready) > 1:
+                usable = {place: self._could_make_room(each, model, request.model) for place, each in ready.items()}
+                staying_first = sorted([(is_usable, place) for place, is_usable in usable.items()])
+                leaving = staying_first[max(1, fleet.min_replicas(model)) :]
+                spares += [(ready[place], model) for is_usable, place in leaving if is_usable]
+        return spares
+
+    def _could_make_room(self, holder: Candidate, held: str, model: str) -> bool:
+        """Return whether the worker and the GPUs of a replica of `held` are large enough for `model`."""
+        worker = holder.host
+        if worker.group not in self._fleet.groups_for(model):
+            return False
+        own = holder.state.models[held].footprint
+        wanted = self._eviction.estimates.holding(worker, model).footprint
+        if own is None or wanted is None or not worker.has_several_gpus:
+            return True
+        return any(wanted.gpu_bytes <= free_bytes for card, free_bytes in enumerate(worker.unpinned_pools[1:]) if card in own.cards)
+
+    def _of_richer_tenants(self, request: PlacementRequest) -> list[tuple[Candidate, str]]:
+        """Return the only replicas of models whose tenants would all still hold more than the request's, once its model has loaded."""
+        fleet, census = self._fleet, self._census()
+        tenant = request.tenant or NO_TENANT
+        sizes = [self._eviction.estimates.size_bytes(group.members[0], request.model) for group in fleet.groups_for(request.model)]
+        own_share = self._share_of(tenant) + min(sizes, default=0) / tenant.weight
+        found: list[tuple[Candidate, str]] = []
+        for model, tenants in census.tenants_of.items():
+            ready = fleet.ready_on(model)
+            if len(ready) == 1 and not fleet.min_replicas(model) and min(map(self._share_of, tenants)) > own_share:
+                found += [(each, model) for each in ready.values() if self._eviction.resident_until(each, model) <= self._eviction.now]
+        return found
+
+    def _is_of_poorer_tenant(self, model: str, request: PlacementRequest) -> bool:
+        tenants = self._census().tenants_of.get(model)
+        if request.tenant is None or tenants is None or len(self._fleet.ready_on(model)) > 1 or self._priority_of(model) < request.priority:
+            return False
+        return max(map(self._share_of, tenants)) < self._share_of(request.tenant)
+
+    def _share_of(self, tenant: Tenant) -> float:
+        return self._census().held_bytes.get(tenant.name, 0.0) / tenant.weight
+
+    def _priority_of(self, model: str) -> int:
+        return self._eviction.demand.priority(model, self._eviction.now)
+
+    def _cheapest_among(self, yielding: Sequence[tuple[Candidate, str]], request: PlacementRequest) -> Displacement | None:
+        """Choose a worker and its victims from `yielding`. Idle models that are not in use may go with them."""
+        eviction, model = self._eviction, request.model
+        by_worker: dict[Candidate, set[Replica]] = {}
+        for holder, held in yielding:
+            worker = holder.host
+            is_able = worker.node_id not in request.excluded and worker.group in self._fleet.groups_for(model)
+            if is_able and self._priority_of(held) <= request.priority and (worker in by_worker or len(by_worker) < MAX_HOLDERS):
+                by_worker.setdefault(worker, set()).add(holder.replica_of(held))
+        options: list[tuple[float, str, tuple[Replica, ...]]] = []
+        for worker, replicas in by_worker.items():
+            if worker.unreported_loads() or self._fleet.loader_on(worker, model) is not worker:
+                continue
+            allowed = [each for each in eviction.victims(worker) if each.replica in replicas or self._is_unused(each)]
+            for victims in eviction.victims_by_card(worker, model, allowed).values():
+                if victims:
+                    delay_s = math.fsum([each.cost_s for each in victims]) + max([each.evictable_in_s for each in victims])
+                    options.append((delay_s, worker.node_id, tuple([each.replica for each in victims])))
+        if not options:
+            return None
+        _, node_id, chosen = min(options)
+        return Displacement(next(each for each in by_worker if each.node_id == node_id), chosen)
+
+    def _is_unused(self, victim: Victim) -> bool:
+        return not victim.is_protected and victim.replica.model not in self._census().in_use
+
+    def _census(self) -> _Census:
+        if not 0 <= self._eviction.now - self._cached.as_of <= CACHE_TTL_S:
+            self._cached = self._count(self._eviction.now)
+        return self._cached
+
+    def _count(self, now: float) -> _Census:
+        fleet, demand = self._fleet, self._eviction.demand
+        recent_s = self._eviction.estimates.duration_s(self._tuning.in_use_loads, self._tuning.in_use_s)
+        since = now - recent_s
+        in_use = {*demand.queued_by_model, *demand.requested_since(since)}
+        # Other schedulers report only rates. This one is what a single request at `since` has left.
+        least_rate = math.exp(-recent_s / demand.window_s) / demand.window_s
+        in_use.update([model for model, rate in demand.remote_rates().items() if rate >= least_rate])
+        model_bytes: dict[str, int] = {}
+        replicas = 0
+        for model in {*in_use, *fleet.ready_models()}:
+            for holder in chain(fleet.ready_on(model).values(), fleet.loading_on(model).values()):
+                status = holder.state.models[model]
+                if status.size_bytes:
+                    replicas += 1
+                    model_bytes[model] = model_bytes.get(model, 0) + status.size_bytes
+                if status.in_flight or status.queued or holder.ready_since.get(model, -math.inf) >= since:
+                    in_use.add(model)
+        tenants_of: dict[str, list[Tenant]] = {}
+        for (model, tenant), used_at in self._used_at.items():
+            if used_at >= since and model in model_bytes:
+                tenants_of.setdefault(model, []).append(tenant)
+        held_bytes: dict[str, float] = {}
+        for model, tenants in tenants_of.items():
+            for tenant in tenants:
+                held_bytes[tenant.name] = held_bytes.get(tenant.name, 0.0) + model_bytes[model] / len(tenants)
+        # A provider's model takes no memory, and so competes with no other.
+        competing = frozenset([model for model in in_use if fleet.groups_for(model) and not fleet.is_external(model)])
+        return _Census(now, competing, replicas, replicas - len(model_bytes), tenants_of, held_bytes)

@@ -6,6 +6,7 @@ from dataclasses import field
 from typing import NamedTuple
 
 from roost.cluster.decision import CachedPrompt, Cost, Move
+from roost.cluster.replica import Replica
 from roost.cluster.values import value
 from roost.scheduler.cost.caches import CacheLocations
 from roost.scheduler.cost.costs import Priced
@@ -80,7 +81,8 @@ class Deferral:
     """A routing policy's decision to keep a request queued and try again within `retry_in_s` seconds.
 
     `cost` is the expected delay if the request were sent to a worker now. `replicate_to`, if set, names a worker that should load the model
-    meanwhile, and `read_ahead_on` one that should prepare to. `rule` names the scheduling rule responsible.
+    meanwhile, evicting only `in_place_of` if that is set. `read_ahead_on` names one that should prepare to. `rule` names the rule
+    responsible.
     """
 
     retry_in_s: float
@@ -88,3 +90,4 @@ class Deferral:
     replicate_to: str = ""
     rule: str = "late-binding"
     read_ahead_on: str = ""
+    in_place_of: tuple[Replica, ...] = ()

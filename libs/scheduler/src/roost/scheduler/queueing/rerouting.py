@@ -5,7 +5,8 @@ and sends requests back to be scheduled again in 3 cases:
 
 - Another worker has the model loaded and a clearly shorter wait.
 - A worker with a free slot and free memory could load the model sooner. Only 1 request moves.
-- The model is waiting for memory here, and would be ready clearly sooner elsewhere. All of its requests move.
+- The model is waiting for memory here, and would be ready clearly sooner elsewhere, or would be a spare replica in place of another
+  model's first. All of its requests move.
 
 Only a request's first few attempts can be re-routed, so it cannot loop. Re-routing does not help if requests are much shorter than the
 gossip delay.
@@ -99,7 +100,9 @@ class Rerouter:
         if model not in other.ready:
             gained_s = local_s - self._tuning.reroute_load_margin * _idle_load_s(choice)
             is_for_slot = status.is_ready or status.queued > own.state.slots
-            return _Gain(gained_s, status.replica, 1, other.node_id) if gained_s > 0 and is_for_slot else None
+            claims = self._placer.plan_context.costs.claims
+            is_worth_a_load = gained_s > 0 and is_for_slot and not claims.evicts_better_claim(other, PlacementRequest("", model))
+            return _Gain(gained_s, status.replica, 1, other.node_id) if is_worth_a_load else None
         free, ahead = other.free_slots_for(model), self._longer_queues(own, other, model)
         unpriced_s = 0.0 if free > 0 else math.inf
         remote_s = unpriced_s if choice.cost is None else choice.cost.start_s
@@ -111,8 +114,15 @@ class Rerouter:
     def _gain_of_load(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
         """Propose re-routing a model's queued requests when the local worker, `own`, is stuck waiting for memory to load that model.
 
-        The local load would be cancelled. Return None unless another worker could load the model clearly sooner.
+        The local load would be cancelled. Return None unless another worker could load the model clearly sooner, or has it ready while
+        the load would evict a first replica. Requests that were routed before gossip showed an eviction cause such loads.
         """
+        fleet, costs, _ = self._placer.plan_context
+        holder = next((each for each in fleet.ready_on(status.name).values() if each.node_id != own.node_id), None)
+        if holder is not None:
+            victims = [each.model for each in costs.eviction.pending_victims(own) if each.model != status.name]
+            if any(costs.claims.keeps_from_spare(model) for model in victims):
+                return _Gain(status.ready_in_s, status.replica, status.queued, holder.node_id)
         if status.ready_in_s < self._tuning.reroute_stuck_loads * self._placer.estimates.full_load_s(own, status.name):
             return None
         choice = self._choose_other_worker(status.name, now)

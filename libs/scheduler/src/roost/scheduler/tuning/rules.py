@@ -10,7 +10,7 @@ RULES: Final[Mapping[str, str]] = frozendict(
         # Price the workers.
         "crowding-cost": "Avoid loading a model on a busy worker, where its requests would compete for slots.",
         "backlog-cost": "Swap models less often when queues are long, because slots sit idle during a swap.",
-        "replacement-cost": "Avoid evicting a busy model just to add an extra replica of another model.",
+        "replacement-cost": "Put a model's first replica before another's spare one, and a tenant with less memory before one with more.",
         "free-memory-first": "Until a request's run time has been measured, prefer to load models where nothing is evicted.",
         "prefix-affinity": "Count the prefill that a worker saves with the conversation's KV cache: in a slot, saved, or on a peer.",
         # Bind or wait.

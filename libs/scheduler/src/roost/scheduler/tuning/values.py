@@ -75,6 +75,9 @@ class Tuning:
     tenant_batch_loads: float = 0.5  # a tenant's work sent to wait for a load; at 0, models are evicted before their queue is served
 
     # --- Replicate ---
+    in_use_loads: float = 5.0  # a model is in use for this long after a request, so swaps with a spare take under a third of the time
+    in_use_s: float = 30.0  # the minimum of that time, which covers a pause between the turns of a chat
+    spare_replica_share: float = 0.5  # of all replicas, that busy models keep as spares when more models are in use than fit
     free_replica_loads: float = 0.3  # cost of a replica in free memory; at 0.1 unneeded replicas load, at 1 the gain is gone
     replacement_margin: float = 1.5  # a replica's gain over the loss of those that it evicts, because both estimates are rough
     busy_utilization: float = 0.6  # above this use of the loading workers' slots, a model's requests will keep waiting

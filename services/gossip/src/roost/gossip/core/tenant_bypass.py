@@ -2,14 +2,15 @@
 
 The sidecar's queue ignores tenants, while the workers' queues are fair. So when queues grow long, new requests skip the sidecar's queue
 and wait on a worker. Short queues stay in the sidecar, because that batches model loads and cuts the mean wait by up to a third.
+A request also skips the queue if its model needs a load, and another tenant's models hold more of the memory.
 """
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from roost.cluster.decision import PlacementRequest
+from roost.cluster.decision import PlacementRequest, Tenant
 from roost.scheduler.decider import Decider
 
 BACKLOG_PER_SLOT: Final = 4  # queued requests per slot that count as a backlog
@@ -29,6 +30,7 @@ class TenantBypass:
         self._decider = decider
         self._has_tenants = False
         self._tenants: OrderedDict[str, str] = OrderedDict()  # by request id
+        self._last_users: dict[str, Tenant] = {}  # by loaded model
 
     def admit(self, request: PlacementRequest, caller_tenant: str = "") -> PlacementRequest:
         """Under a backlog, mark a request to skip the sidecar's queue, because only workers' queues are fair between tenants.
@@ -42,15 +44,37 @@ class TenantBypass:
             if len(self._tenants) > MAX_REMEMBERED:
                 self._tenants.popitem(last=False)
         self._has_tenants |= request.tenant is not None or bool(caller_tenant)
+        if not self._has_tenants:
+            return request
+        tenant = request.tenant or Tenant(caller_tenant)
         if request.tenant is not None:
             request = replace(request, tenant=None, requested_priority=0)
-        if self._has_tenants and request.may_queue and not request.is_background and self._meets_backlog(request):
+        if not request.may_queue or request.is_background:
+            return request
+        if self._meets_backlog(request) or self._is_crowded_out(request, tenant):
             return replace(request, may_queue=False)
         return request
 
     def tenant_of(self, request: PlacementRequest) -> str:
         """Return the tenant that `admit` has taken from a recent request, or ""."""
         return self._tenants.get(request.request_id, "")
+
+    def _is_crowded_out(self, request: PlacementRequest, tenant: Tenant) -> bool:
+        """Return whether the model needs a load, after which another tenant would still have more models loaded for its weight.
+
+        A loaded model counts for the tenant that used it last, which this call records.
+        """
+        placer = self._decider.placer
+        fleet, model = placer.fleet, placer.resolve_alias(request).model
+        if fleet.replica_count(model):
+            self._last_users[model] = tenant
+            return False
+        self._last_users = {name: user for name, user in self._last_users.items() if fleet.replica_count(name)}
+        if any(len(fleet.ready_on(name)) > 1 for name in self._last_users):  # the scheduler first takes a spare replica
+            return False
+        held = Counter([user for name, user in self._last_users.items() if not fleet.is_external(name)])
+        own_share = (held[tenant] + 1) / tenant.weight
+        return any(count / user.weight > own_share for user, count in held.items())
 
     def _meets_backlog(self, request: PlacementRequest) -> bool:
         """Return whether the request faces a long queue, either in this sidecar or on every worker that has its model.

@@ -49,6 +49,7 @@ class ExtraReplicas:
         self._tuning = context.fleet.tuning
         self._fleet, self._eviction = context.fleet, context.eviction
         self._prospects = context.costs.prospects
+        self._claims = context.costs.claims
         self.surplus = SurplusMemory(context.fleet, context.eviction)
 
     def lacks_headroom(self, model: str, now: float) -> bool:
@@ -106,6 +107,7 @@ class ExtraReplicas:
             if not (each.node_id in request.excluded or each.place == already_chosen or each.host.reserved.loads)
             and (eviction.fits_without_eviction(each, model) or (may_replace and self._may_replace(each, model, rate, replicas)))
             and self.surplus.allows(each, eviction.estimates.size_bytes(each, model), now)
+            and not self._claims.evicts_better_claim(each, request)
         ]
         return min(targets, key=lambda each: self._rank(each, request), default=None)
 
@@ -244,7 +246,7 @@ class ReplicaController(Plan):
         return PlannedLoad(target.place, model, why, evicts_no_other=True)
 
     def on_deferred(self, request: PlacementRequest, deferral: Deferral, now: float) -> PlannedLoad | None:
-        """Load the extra replica that the routing policy proposes for a queued request.
+        """Load the replica that the routing policy proposes for a queued request.
 
         To keep one long queue from triggering many replicas, wait until the last one is ready or LOAD_COMMAND_TIMEOUT_S has passed.
         """
@@ -257,6 +259,9 @@ class ReplicaController(Plan):
         if len(self._last_command) >= MAX_TRACKED:
             self._last_command = {name: order for name, order in self._last_command.items() if order[0] + LOAD_COMMAND_TIMEOUT_S > now}
         self._last_command[model] = now, deferral.replicate_to
+        if deferral.in_place_of:
+            why = "it has no replica, and those that it evicts are spare or beyond their tenant's share"
+            return PlannedLoad(deferral.replicate_to, model, why, deferral.in_place_of, evicts_no_other=True)
         return PlannedLoad(deferral.replicate_to, model, "queueing costs more than loading a replica")
 
     def _for_delay(self, request: PlacementRequest, delay: QueueingDelay, proposed: str, backlog: int, now: float) -> PlannedLoad | None:

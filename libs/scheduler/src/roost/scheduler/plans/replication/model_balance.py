@@ -36,6 +36,7 @@ class ModelBalance:
     def __init__(self, context: PlanContext) -> None:
         self._tuning = context.fleet.tuning
         self._fleet, self._eviction = context.fleet, context.eviction
+        self._claims = context.costs.claims
 
     def replica_within(self, request: PlacementRequest, delay_s: float) -> PlannedLoad | None:
         """Propose another replica of the request's model in place of quieter models, or return None if that would not pay off.
@@ -93,7 +94,7 @@ class ModelBalance:
             and not (request.tenant is not None and self._fleet.rules.apply("tenant-housing"))  # `resident` may serve another tenant
         )
         may_lose_last_replica = (is_rare or is_overloaded) if len(candidate.ready) > 1 else may_lose_dedicated_worker
-        if replicas == 1 and not may_lose_last_replica:
+        if (replicas == 1 and not may_lose_last_replica) or self._claims.keeps_from_spare(resident):
             return False
         return utilization * replicas / max(1, replicas - 1) <= self._tuning.housing_victim_ratio * hot_utilization
 

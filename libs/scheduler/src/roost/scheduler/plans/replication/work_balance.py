@@ -132,6 +132,8 @@ class WorkBalance:
         """Return whether this is a model's last replica, and its next request would soon load it again."""
         if len(self._fleet.ready_on(model)) > 1:
             return False
+        if self._costs.claims.keeps_from_spare(model):
+            return True
         demand = self._eviction.demand
         active_share = demand.active_share(model, now, pause_s=self._estimates.disk_load_s(candidate, model))
         return active_share * demand.rate(model, now) * demand.window_s > 1.0

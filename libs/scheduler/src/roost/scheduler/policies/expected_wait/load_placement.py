@@ -43,7 +43,7 @@ class LoadPlacement:
         """Return the least loaded worker that can take the request."""
         return pick_min(self._by_load.for_model(request.model), self._rng, request.excluded)
 
-    def cheapest(
+    def cheapest(  # noqa: PLR0913
         self,
         request: PlacementRequest,
         considered: Considered,
@@ -51,12 +51,14 @@ class LoadPlacement:
         *,
         weight: float = 1.0,
         without_eviction: bool = False,
+        ignores_claims: bool = False,
         caches: CacheLocations | None = None,
     ) -> Best | None:
         """Return the worker on which loading the request's model causes the least delay. Return None if no delay is below `at_most`.
 
         Delays are in seconds. `without_eviction` skips workers that lack free memory. The request's wait counts `weight` times, because
-        other queued requests wait for the same load.
+        other queued requests wait for the same load. Workers that would evict a replica with a better claim are skipped, unless
+        `ignores_claims` is set.
         """
         model = request.model
         best: Best | None = None
@@ -74,7 +76,7 @@ class LoadPlacement:
             cost, estimate = self._costs.of(candidate, request, at_most, caches)
             considered[candidate] = cost, estimate
             total_s = cost.total_s + (weight - 1.0) * cost.own_s if weight > 1.0 else cost.total_s
-            if total_s < at_most:
+            if total_s < at_most and (ignores_claims or not self._costs.claims.evicts_better_claim(candidate, request)):
                 best = Best(candidate, cost)
                 at_most = total_s
         return best

@@ -3,7 +3,8 @@
 1. Filter. Shortlist the workers that have the model ready (`replicas.py`). Only if the request would wait on the best of them, add those
    that are loading the model, and then those that could load it (`load_placement.py`). A shortlist may miss the optimum.
 2. Price each of them (`cost/costs.py`), with what it has of the prompt in its cache (`conversations.py`).
-3. Bind the request to the cheapest, or let it wait in the scheduler's queue (`late_binding.py`).
+3. Bind the request to the cheapest, or let it wait in the scheduler's queue (`late_binding.py`). A model without a replica does not
+   wait for memory that a spare replica holds (`cost/surplus_memory.py`).
 
 Weaknesses: without measurements or catalogue values it relies on defaults. Schedulers that each see part of the demand underestimate
 eviction costs. Worker state older than a load time may list models that were already evicted.
@@ -16,6 +17,7 @@ from roost.cluster.decision import CachedPrompt, Cost, PlacementRequest
 from roost.cluster.rng import Rng
 from roost.scheduler.cost.caches import CacheLocations
 from roost.scheduler.cost.costs import CostModel
+from roost.scheduler.cost.surplus_memory import CLAIM_RULE
 from roost.scheduler.policies.choice import Best, Choice, Considered, Deferral, QueueState
 from roost.scheduler.policies.expected_wait.conversations import Conversations
 from roost.scheduler.policies.expected_wait.late_binding import LateBinding
@@ -64,6 +66,8 @@ class ExpectedWait(Policy):
             cached = caches.with_trial_copy(best.worker, self._costs.prospects.speeds_on(best.worker, request.model))
         if queue_state is not None and (queue.backlog or not _keeps_place(request, best, cached)):
             deferral = self._deferral(request, queue_state, best.worker, best.cost)
+            if ready is None:
+                deferral = self._displacement(request, queue_state, best, is_deferred=deferral is not None) or deferral
             if deferral is not None:
                 return deferral
         return Choice(best.worker, best.cost, considered, (), _rule_of(request, queue, best, ready, cached), cached, caches)
@@ -73,6 +77,8 @@ class ExpectedWait(Policy):
             self.on_load_command(choice.candidate, request.model)
         if request.prefix or request.session:
             self._conversations.record(choice.candidate, request, choice.caches)
+        if request.tenant is not None:
+            self._costs.claims.record_use(request.model, request.tenant)
 
     def loading_worker(self, request: PlacementRequest) -> Candidate | None:
         return next(self._pending_loads.workers_for(request), None)
@@ -88,6 +94,29 @@ class ExpectedWait(Policy):
         return caches if is_enabled else None
 
     # --- workers that are loading the model, or could load it ---
+
+    def _displacement(self, request: PlacementRequest, queue: QueueState, best: Best, *, is_deferred: bool) -> Deferral | None:
+        """Have a model's first replica loaded in place of replicas with a lesser claim, if `best` means a wait or evicts a model in use.
+
+        A request cannot name busy victims, so the load is a command, and the request joins it once it is reported. If no load begins,
+        the request's next try is decided by prices alone.
+        """
+        model, claims, lookahead_s = request.model, self._costs.claims, self._fleet.tuning.lookahead_s
+        if queue.held_by == CLAIM_RULE:
+            # A request that overtook the command would let the worker choose the victims.
+            is_on_its_way = any(each.node_id == best.worker.node_id for each in self._fleet.about_to_load(model))
+            return Deferral(lookahead_s, best.cost, rule=CLAIM_RULE) if is_on_its_way else None
+        has_replica = self._fleet.replica_count(model) > 0 or best.worker.has_or_loads(model)
+        if has_replica or queue.backlog or not queue.can_send_commands:
+            return None
+        if not (is_deferred or best.cost.memory_s > lookahead_s or claims.would_evict_model_in_use(best.worker, model)):
+            return None
+        # An outnumbered tenant's request is sent at once, and the worker lets it pass the other tenant's backlog, as no command does.
+        only_spares = request.tenant is None or queue.is_new or queue.is_outnumbered
+        found = claims.displacement_for(request, only_spares=only_spares)
+        if found is None:
+            return None
+        return Deferral(lookahead_s, best.cost, found.worker.place, CLAIM_RULE, in_place_of=found.victims)
 
     def _with_loads(
         self, request: PlacementRequest, caches: CacheLocations | None, considered: Considered, queue: QueueState, ready: Best | None
@@ -171,6 +200,7 @@ class ExpectedWait(Policy):
         if prefers_free_memory:
             best = placement.cheapest(request, considered, weight=weight, without_eviction=True, caches=caches)
         best = best or placement.cheapest(request, considered, weight=weight, caches=caches)
+        best = best or placement.cheapest(request, considered, weight=weight, ignores_claims=True, caches=caches)
         if best is not None:
             return best
         candidate = placement.least_loaded(request)

@@ -87,6 +87,11 @@ class LoadCommands:
         self._dispatcher.holders[acquired.lease] = preload
         self._dispatcher.preloads.append(preload)
         self._dispatcher.advance(now, acquired.effects)
+        # The load waits only for its victims' running requests, if other replicas can take those that are queued.
+        for victim in filter(None, map(self._cache.get, leaving.in_place_of)):
+            if victim.is_draining:
+                self._dispatcher.move_to_siblings(victim, now)
+                self._dispatcher.advance(now)
         return preload
 
     def unload(self, name: ModelOrReplica, now: float, cause: Cause | None = None) -> list[Residency]:
