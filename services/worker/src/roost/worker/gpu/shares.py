@@ -16,6 +16,7 @@ from roost.worker.gpu.devices import MAX_FRACTION, WITHOUT_GPUS
 # Without a fraction, vLLM takes this share of a GPU. If it can measure its cache, it takes all that is free but a margin instead.
 VLLM_DEFAULT_FRACTION: Final = 0.92
 VLLM_MARGIN_BYTES: Final = 2**30
+SGLANG_BUFFER_BYTES: Final = 2_200_000_000  # its graphs and activations, which come on top of its fraction
 # SGLang refuses GPUs whose free memory differs by over 10%, although it sizes itself by the fullest one.
 _ALLOW_UNEVEN_GPUS: Final = ("SGLANG_ENABLE_TP_MEMORY_INBALANCE_CHECK", "0")
 
@@ -30,6 +31,8 @@ def with_share(spec: ModelSpec, setup: GpuSetup, free_bytes: int, *, is_whole: b
         size = spec.auto_size
         buffer_bytes = size.buffer_bytes // max(1, size.gpus) if size is not None and size.size_bytes else 0  # they are outside its share
         fraction = min(1.0, (setup.reserved_bytes - buffer_bytes) / max(1, free_bytes))
+        if is_whole and free_bytes > 2 * SGLANG_BUFFER_BYTES:  # on a small GPU, what MAX_FRACTION leaves does not hold them
+            fraction = min(fraction, 1 - SGLANG_BUFFER_BYTES / free_bytes)
         setup = replace(setup, fraction=fraction, environment=(*setup.environment, _ALLOW_UNEVEN_GPUS))
     if not is_whole:
         return setup

@@ -106,6 +106,8 @@ def _server_layout(spec: ModelSpec, facts: Facts, space: GpuSpace, size_bytes: i
     else:
         heads = 0 if facts.model is None else facts.model.heads
         gpus = spec.gpus or _gpu_count(spec, flags, space, round(size_bytes * (WITH_KV_CACHE if is_whole else 1)), heads)
+        if is_whole and not spec.gpus and _lacks_buffers(spec, space, size_bytes, gpus):
+            gpus = _gpu_count(spec, flags, space, gpus * space.capacity_of(gpus), heads)  # the next count that holds more
         weights = -(-size_bytes // gpus)
         if fraction and space.capacity_of(gpus) > space.context_bytes:
             weights = _fraction_bytes(spec, fraction, space, gpus)
@@ -136,6 +138,14 @@ def _server_layout(spec: ModelSpec, facts: Facts, space: GpuSpace, size_bytes: i
     is_uncapped = is_whole and spec.preset == "vllm" and not (spec.command or needs_limit)
     setup = GpuSetup(reserved_bytes=weights, is_uncapped=is_uncapped, stages=_stages(spec, facts, flags, gpus))
     return Footprint(gpus, gpu_bytes, host_bytes), setup
+
+
+def _lacks_buffers(spec: ModelSpec, space: GpuSpace, weights_bytes: int, gpus: int) -> bool:
+    """Return whether several GPUs hold a server's weights, but not the buffers that each of them needs too."""
+    buffer_bytes = BUFFER_BYTES + space.beside_fraction(gpus) + space.context_bytes
+    capacity = space.capacity_of(gpus)
+    is_divided = gpus > 1 and server_kind(spec) in PRESETS_WITH_FAMILIES
+    return is_divided and 2 * buffer_bytes < capacity < weights_bytes // gpus + buffer_bytes + space.margin_bytes
 
 
 def _activations_on_top(spec: ModelSpec, share_bytes: int, *, has_fraction: bool) -> int:
