@@ -91,6 +91,17 @@ async def documents(world):
             await world.ask(model, 9000)
 
 
+def check_victims(world, grown, in_use, tokens):
+    """Too many models in use were evicted for a prompt if even the largest of them could have stayed."""
+    card, then = grown.cards[0], grown.started_at
+    victims = [server for server in in_use if card in server.cards and server.ended_at <= then]
+    stayed = [server for server in world.servers if card in server.cards and server.started_at < then < server.ended_at]
+    if victims and len(grown.cards) == 1 and grown.model.fits(card, tokens):
+        kept_bytes = sum(server.given_bytes for server in stayed) + max(server.given_bytes for server in victims)
+        is_needed = 1.02 * kept_bytes + grown.model.generous_bytes(card, tokens) + rules.RESERVE_BYTES > card.usable
+        world.check(is_needed, rules.NO_WISH, f"{tokens} tokens to {grown.model.name} have evicted {', '.join(map(str, victims))}")
+
+
 async def long_prompt(world):
     """One model gets a prompt that needs a larger cache, while the others are in use."""
     cases = [
@@ -102,7 +113,10 @@ async def long_prompt(world):
     if cases:
         model, tokens = world.rng.choice(cases)
         async with busy(world, [other for other in serving(world) if other is not model][:4]):
-            await world.ask(model, tokens)
+            in_use = [server for other in world.in_use for server in other.running if server.is_serving]
+            call = await world.ask(model, tokens)
+        if grown := [server for server in model.servers if server.started_at > call.began_at]:
+            check_victims(world, grown[0], in_use, tokens)
         await documents(world)
 
 
@@ -115,10 +129,10 @@ async def overlong_prompt(world):
         world.check(not starts, rules.NO_WISH, f"a prompt beyond the context has started {starts}")
 
 
-async def add_model(world, **fields):
-    """Add a small model to the catalogue's file."""
+async def add_model(world, kind=KINDS["0.6b"], **fields):
+    """Add a model to the catalogue's file."""
     name = f"new-{len(world.models)}"
-    world.models[name] = model = Model(name, KINDS["0.6b"], world.rng.choice(("vllm", "vllm", "sglang")), **fields)
+    world.models[name] = model = Model(name, kind, world.rng.choice(("vllm", "vllm", "sglang")), **fields)
     world.note(f"{model} is added")
     world.cluster.write_catalogue(world.models.values())
     await asyncio.sleep(SOON_S / 2)
@@ -208,9 +222,13 @@ async def rush(world):
 
 
 async def quiet_tenant(world, crowded):
+    if not unloaded(world):
+        await add_model(world, crowded.kind)
     spare_cards = [card for card in world.cards if {server.model for server in world.on(card)} == {crowded}]
     models = [
-        model for model in unloaded(world) if any(model.generous_bytes(card) < card.usable and model.fits(card) for card in spare_cards)
+        model
+        for model in unloaded(world)
+        if any(model.fits(card) and model.kind.weights_bytes < 0.75 * card.usable for card in spare_cards)
     ]
     if models and len(spare_cards) > 1:
         model = max(models, key=lambda each: each.kind.weights_bytes)
