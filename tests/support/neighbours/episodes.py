@@ -213,12 +213,16 @@ async def rush(world):
         return
     model = max(chats, key=lambda each: each.kind.weights_bytes)
     await world.ask(model)
+    for service in world.cluster.workers:  # replicas are slow to displace other models, and quick to take free cards
+        for other in serving(world):
+            if other is not model and any(server.worker is service.process for server in other.running):
+                await service.running.runtime.unload(other.name)
     wanted = min(4, sum(map(model.fits, world.cards)))
     async with busy(world, [model], keys=("ada", "bob") * (wanted + 1), pause_s=0.0):
         await world.until(lambda: sum(server.is_serving for server in model.running) >= wanted, 3 * world.start_s + 2 * SOON_S)
         await settle(world)
         if sum(server.is_serving for server in model.running) > 1:
-            await world.rng.choice((quiet_tenant, frozen_replica))(world, model)
+            await world.rng.choice((frozen_replica, quiet_tenant))(world, model)
 
 
 async def quiet_tenant(world, crowded):
