@@ -130,6 +130,17 @@ async def test_a_prompt_beyond_the_models_context_restarts_nothing_and_names_tha
         assert (await ask(running, "a"))["pid"] == first["pid"]
 
 
+@pytest.mark.parametrize(("count", "loaded"), [(2, "a"), (1, "bc")], ids=["beside a free card", "before its load"])
+async def test_a_dense_prompt_beyond_the_context_starts_no_larger_server(tmp_path, cards, count, loaded):
+    cards(count)
+    async with worker(tmp_path, many(tmp_path, "bcdefgh") + unsized("a", tmp_path, "counts_tokens=1")) as running:
+        pids = [(await ask(running, name))["pid"] for name in loaded]
+        with pytest.raises(InvalidField, match="131072"):
+            await ask(running, "a", 140_000, "ab")
+        assert [(await ask(running, name))["pid"] for name in loaded] == pids
+        assert not running.runtime.core.cache.get(Replica("a", 2))
+
+
 async def test_the_larger_replica_starts_while_the_old_one_serves(tmp_path, cards):
     gpus = cards(2)
     gate = tmp_path / "gate"
@@ -159,6 +170,16 @@ async def test_an_estimate_that_is_far_too_small_costs_only_time(tmp_path, cards
         assert learned["cache_tokens"] >= 32_000
         assert ready(running) == {"a", "b"}
     assert not gpus.failures()
+
+
+@pytest.mark.parametrize(("takes_gb", "staying"), [(35, {"a", "b"}), (60, {"a"})])
+async def test_a_server_that_is_too_small_tries_free_memory_before_it_evicts(tmp_path, cards, takes_gb, staying):
+    cards()
+    async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, takes_gb=takes_gb)) as running:
+        await ask(running, "b")
+        await ask(running, "a")
+        assert ready(running) == staying
+        await eventually(lambda: not running.runtime.preparation.recipes["a"].facts.findings.needs_whole)
 
 
 async def test_a_model_that_fits_nowhere_fails_after_one_try_on_the_whole_card(tmp_path, cards):
@@ -300,3 +321,38 @@ async def test_background_work_that_probably_fits_does_not_wait_for_a_restart(tm
         async with asyncio.timeout(HANG_TIMEOUT_S):
             assert [event async for event in run_on(running.runtime, request)]
         assert (await ask(running, "a"))["pid"] == first["pid"]
+
+
+async def test_nothing_is_learned_from_a_start_that_shared_its_turn(tmp_path, cards, monkeypatch):
+    gpus = cards()
+    catalogue = many(tmp_path, "cde") + unsized("a", tmp_path, f"gate={tmp_path / 'gate'}") + unsized("b", tmp_path, takes_gb=21)
+    async with worker(tmp_path, catalogue) as running:
+        monkeypatch.setattr(running.runtime.core.expected, "overdue_start_s", lambda residency: 0.1 if residency.model == "a" else 600.0)
+        overdue = asyncio.create_task(ask(running, "a"))
+        await eventually(lambda: gpus.used(0))
+        seen = await ask(running, "b")
+        await eventually(lambda: running.runtime.core.cache.get(Replica("b")).stated_tokens == seen["cache_tokens"])
+        assert seen["cache_tokens"] < 20_000
+        assert not running.runtime.preparation.recipes["b"].facts.findings.extra_bytes
+        (tmp_path / "gate").touch()
+        await overdue
+
+
+async def test_long_prompts_at_two_replicas_restart_only_one(tmp_path, cards):
+    cards(2)
+    gate = tmp_path / "gate"
+    gate.touch()
+    async with worker(tmp_path, many(tmp_path, "bcdefgh") + unsized("a", tmp_path, f"gate={gate}")) as running:
+        await asyncio.gather(*[running.runtime.load(Replica("a", number)) for number in (1, 2)])
+        core, serving = running.runtime.core, set()
+        running.runtime.subscribe(lambda: serving.add(len(core.cache.serving("a"))))
+
+        async def send(number):
+            return [event async for event in run_on(running.runtime, text_request(model="a", prompt="word " * 60_000, replica=number))]
+
+        gate.unlink()
+        sent = asyncio.gather(send(1), send(2))
+        await eventually(lambda: [job.lease.residency.is_serving for job in core.jobs()] == [False, False])
+        gate.touch()
+        assert all(await sent)
+        assert 0 not in serving

@@ -85,6 +85,12 @@ def test_two_starts_tell_a_fixed_error_from_one_per_token(first_tokens, second_t
         assert started(findings, tokens, **truth)[1] == pytest.approx(tokens, rel=0.02)
 
 
+def test_a_stated_fraction_of_unified_memory_is_a_size():
+    entry = ModelSpec("m", "command", "hf:some/model", preset="vllm", args=("--gpu-memory-utilization", "0.3"))
+    machine = Machine(100 * GB, 100 * GB, has_unified_memory=True, unified_bytes=128 * GB)
+    assert 0.3 * 128 * GB < recipe_for(entry, Facts(ram=ServerRam(0, MemoryUse(0))), machine).holding.size_bytes < 50 * GB
+
+
 def test_memory_that_was_added_in_vain_is_given_up():
     findings = replace(NO_FINDINGS, extra_bytes=4 * GB)
     for _ in range(6):

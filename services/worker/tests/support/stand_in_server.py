@@ -11,6 +11,7 @@ Only long prompts take `activations=BYTES` of each card, by default 1 GB with `k
 `gate=FILE` holds up that step until the file exists. `fail_once=FILE` exits with the file's text, and removes the file.
 `download=FILE` keeps writing to a file until the gate opens.
 `kv=FIXED_BYTES,TOKEN_BYTES,CONTEXT` gives it a KV cache as vLLM has, with its errors, listing and metrics; a token is a word.
+`counts_tokens` adds the route /tokenize.
 `mamba_blocks=N` and `unknown_flag=FLAG` make it fail as vLLM does for a hybrid model's batch, and for a flag that it lacks.
 With their sleep flags it also has their sleep routes, which move that memory to the host. `refuse=PATH` makes such a route fail.
 """
@@ -186,6 +187,9 @@ class Handler(BaseHTTPRequestHandler):
             return
         if weights_on_host or "prompt" not in body:
             self.respond(404, b"{}")
+            return
+        if self.path == "/tokenize" and "counts_tokens" in FAULTS:
+            self.respond(200, json.dumps({"count": len(body["prompt"].split())}).encode())
             return
         if 0 < context_tokens <= len(body["prompt"].split()):
             message = f"This model's maximum context length is {context_tokens} tokens. However, your prompt contains at least "

@@ -6,6 +6,8 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB
 
+from roost.cluster.memory.pools import HOST, MemoryPool
+from roost.cluster.models.replicas import merged
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 from roost.scheduler.config import SchedulerConfig
@@ -33,6 +35,14 @@ class Sidecar:
         """Report this many requests waiting for the load of "a" on the own worker."""
         models = {"a": ModelStatus("a", ModelPhase.LOADING, GB if has_memory else 0, queued=queued, ready_in_s=ready_in_s)}
         return self._apply(Reported(replace(self._state(OWN, 0, {"a": queued}), models=models), is_streamed=True, stream=1))
+
+    def own_replicas(self, *, overdue_s: float) -> list[RerouteEffect]:
+        """Report a queue at the first replica of "a" on the own worker, and free slots at its second."""
+        full = ModelStatus("a", ModelPhase.READY, GB, in_flight=2, queued=3, max_parallel=2)
+        empty = ModelStatus("a", ModelPhase.READY, GB, max_parallel=2, overdue_s=overdue_s, ready_in_s=overdue_s, number=2)
+        pools = (MemoryPool(HOST, 8 * GB), MemoryPool("gpu0", 8 * GB), MemoryPool("gpu1", 8 * GB))
+        state = replace(self._state(OWN, 2, {"a": 3}), models={"a": merged([full, empty])}, slots=8, pools=pools)
+        return self._apply(Reported(state, is_streamed=True, stream=1))
 
     def other(self, busy: int, *models: str) -> list[RerouteEffect]:
         """Receive the state of another worker, whose queue is empty."""
@@ -71,6 +81,11 @@ def test_as_many_requests_are_rerouted_as_others_have_free_slots() -> None:
     sidecar = Sidecar()
     assert sidecar.other(1, "a") == []
     assert summarize(sidecar.own(a=3)) == [(OWN, "a", 1)]
+
+
+@pytest.mark.parametrize(("overdue_s", "moved"), [(0.0, 2), (30.0, 0)])
+def test_the_free_slots_of_a_silent_sibling_do_not_count(overdue_s: float, moved: int) -> None:
+    assert sum(each.requests for each in Sidecar().own_replicas(overdue_s=overdue_s)) == moved
 
 
 def test_a_slot_reported_later_helps_already_queued_requests() -> None:

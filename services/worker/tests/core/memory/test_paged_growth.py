@@ -1,5 +1,7 @@
 """Who pays when a server that manages its own KV cache grows. Sizes are in units of one token's cache."""
 
+import math
+
 import pytest
 from memory_world import LEAST, LOAD_S, SLOTS, MemoryWorld, Request
 
@@ -101,6 +103,18 @@ def test_waits_take_the_memory_of_an_idle_model_and_not_that_of_a_busy_one():
     world.keep_using("ab")
     assert (world.starts(), bool(world.running("c"))) == ("abca", False)
     assert world.running("a").tokens >= 4 * LEAST
+
+
+def test_waits_evict_no_busy_model_in_place_of_an_idle_one_that_is_spared():
+    world = PagedWorld(card=37_000)
+    world.keep_using("abc")
+    world.wait(3600)
+    world.keep_using("ab")
+    world.core.cache.get(Replica("c")).priority, world.core.cache.get(Replica("c")).priority_until = 5, math.inf
+    world.core.cache._table.has_priorities = True
+    world.record_waits("a")
+    world.keep_using("ab", rounds=3)
+    assert world.starts().count("b") == 1
 
 
 def test_a_prompt_beyond_the_context_changes_nothing():

@@ -158,7 +158,7 @@ def free_sibling_slots(fleet: Fleet, replica: Candidate, model: str) -> int:
     if model not in replica.host.replicated:
         return 0
     siblings = [each for each in fleet.ready_on(model).values() if each.node_id == replica.node_id and each is not replica]
-    return sum([max(0, each.free_slots_for(model)) for each in siblings])
+    return sum([max(0, each.free_slots_for(model)) for each in siblings if not each.state.models[model].overdue_s])
 
 
 def _idle_load_s(choice: Choice) -> float:

@@ -19,13 +19,14 @@ from roost.worker.context.overflow import (
     with_context,
     with_server_context,
 )
-from roost.worker.core.memory.growth import paged_need
+from roost.worker.core.memory.growth import AWAITS_COUNT, paged_need
 from roost.worker.core.memory.options import DENSE_FACTOR, NO_NEED, CacheNeed
 from roost.worker.engines.upstream.errors import with_context_setting
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.kvcache.admission import LONG_TOKENS, Shortage
 
 SPARSE_FACTOR: Final = 4  # hardly any text has this many times fewer tokens than estimated
+DOUBTFUL_SHARE: Final = 0.5  # of a model's context; a prompt that is estimated above it may be too long
 UNCOUNTED_FACTOR: Final = 1.25  # on a context that a server has found too short, without saying by how much
 MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers repeat the prompt
 
@@ -46,7 +47,7 @@ class RequestFit:
     def estimated_need(self, spec: ModelSpec) -> CacheNeed:
         """Return what the request probably needs of a model."""
         if spec.auto_size is not None:
-            return self.paged_need(spec.auto_size)
+            return self._need_on_arrival(spec.auto_size, spec.auto_size.context_limit)
         if not (spec.grows_context or spec.cache_tokens):
             return NO_NEED
         limit = spec.context_limit or MAX_CONTEXT_TOKENS  # it is unknown until the model's file is there
@@ -64,7 +65,14 @@ class RequestFit:
     def need_before_download(self) -> CacheNeed:
         """Return what the request needs of a vLLM or SGLang server whose model is not known yet."""
         unknown = AutoSize(0, 0, 0, 0, context_limit=MAX_CONTEXT_TOKENS, reachable_tokens=0, response_tokens=RESPONSE_TOKENS)
-        return self.paged_need(unknown)
+        return self._need_on_arrival(unknown, 0)
+
+    def _need_on_arrival(self, size: AutoSize, context_tokens: int) -> CacheNeed:
+        """Return a need that evicts no model and starts no replica for a prompt which the server may refuse."""
+        need = self.paged_need(size)
+        if self._demand.prompt_tokens < DOUBTFUL_SHARE * context_tokens or self._prompt.field("truncate_prompt_tokens", int) is not None:
+            return need
+        return need._replace(required=AWAITS_COUNT)
 
     def paged_need(self, size: AutoSize) -> CacheNeed:
         """Return what the request needs of a vLLM or SGLang server."""

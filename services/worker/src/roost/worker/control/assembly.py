@@ -8,6 +8,8 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
+import psutil
+
 from roost.cluster.catalogue import LiveCatalogue, ModelSpec
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import Holding
@@ -108,7 +110,8 @@ def machine_of(settings: WorkerSettings, gpus: FoundGpus, monitor: GpuMonitor | 
     """Return the limits that the worker's recipes keep to."""
     host_bytes, hides_gpus = settings.memory_budget_bytes, not settings.gpu_share
     if monitor is None:
-        return Machine(host_bytes, host_bytes, None, gpus.has_unified_memory, hides_gpus)
+        unified_bytes = psutil.virtual_memory().total if gpus.has_unified_memory else 0
+        return Machine(host_bytes, host_bytes, None, gpus.has_unified_memory, hides_gpus, unified_bytes=unified_bytes)
     space = GpuSpace.of(monitor.reader.cards, runs_builtin=gpus.is_builtin_on_gpu).with_pools(monitor.pools)
     return Machine(
         settings.memory - settings.lmcache_memory if settings.memory else monitor.max_bytes,

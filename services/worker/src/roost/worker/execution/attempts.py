@@ -250,9 +250,23 @@ class RequestAttempts:
                 run.fit.counted_tokens = await boundary.prompt_tokens(self._host.model_of(job.lease.residency), run.body)
             job.lease.need = run.fit.paged_need(size)  # more may be known of it now
             is_too_small = not job.lease.residency.can_hold(job.lease.need.required)
-            if not ((is_too_small and self._joins_restart(run)) or self._core.growth.prepare(job, self._clock())):
+            has_moved = self._moves_to_larger(run) or (is_too_small and self._joins_restart(run))
+            if not (has_moved or self._core.growth.prepare(job, self._clock())):
                 return
             await self._wait_in_queue(run)
+
+    def _moves_to_larger(self, run: AdmittedRequest) -> bool:
+        """Queue a request that its server is too small for at a replica that holds it, if need be a new one. Return whether."""
+        job, need = run.job, run.job.lease.need
+        if job.lease.residency.can_hold(need.required) or not run.can_move:
+            return False
+        now = self._clock()
+        replica = self._core.growth.replica_for(job.replica, need, now, may_start=not job.is_background)
+        if replica == job.replica or (larger := self._core.cache.get(replica)) is None:
+            return False
+        self._core.move(job, larger, now)
+        run.is_moving = True
+        return True
 
     def _size_of(self, job: Job) -> AutoSize | None:
         """Return the size of a job's server. Its context limit is that of whole GPUs, once they have shown to hold less."""

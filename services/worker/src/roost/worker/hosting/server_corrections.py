@@ -7,7 +7,7 @@ from roost.worker.core.cache.residency import Residency
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.model_files.download.hub_models import has_family
 from roost.worker.recipes.model_recipes import ModelRecipes
-from roost.worker.recipes.servers.findings import MAX_SIZE_FAILURES, StatedStart, after_failure, after_start, without_whole
+from roost.worker.recipes.servers.findings import MAX_SIZE_FAILURES, StatedStart, after_failure, after_start, with_trial, without_whole
 
 log = get_logger()
 
@@ -39,12 +39,23 @@ class ServerCorrections:
         findings, change = after_failure(before, started.spec, "\n".join(output.of_last_run()), was_crowded=was_crowded)
         if not change:
             return False
+        if findings.was_too_small and not before.failures and (free_bytes := self._free_size(residency.replica)):
+            findings = with_trial(findings, free_bytes)
         self._recipes.set_findings(residency.model, findings)
         self._failed.add(residency.model)
         if self._avoids_pins(residency.replica) and findings.failures > MAX_SIZE_FAILURES:
             return False
         log.warning("server_start_corrected", **log_fields(residency.replica), why=f"it has failed, and will start {change}")
         return True
+
+    def _free_size(self, replica: Replica) -> int:
+        """Return the largest size with which a replica would evict nobody, or else its least one. Return 0 for whole GPUs."""
+        sizing, options = self._recipes[replica].sizing, self._recipes.options_of(replica)
+        if sizing is None or options is None:
+            return 0
+        sizes = options.sizes
+        largest = sizes.largest(sizes.covering(0), sizes.most, lambda option: self._cache.fits_beside_others(replica, option.holding))
+        return sizing.at(largest.tokens).size_bytes
 
     def review(self) -> None:
         """Let the models that pins keep from whole GPUs try a part again."""

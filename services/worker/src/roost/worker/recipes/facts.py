@@ -30,6 +30,7 @@ class Machine:
     has_lost_all_gpus: bool = False
     fixed_bytes: int = 0  # of `host_bytes`, held by other workers' pinned models
     has_spare_cards: bool = False  # the cluster has whole GPUs, or CPU workers, for all of this worker's models
+    unified_bytes: int = 0  # with unified memory, all of the host's RAM
 
     @property
     def open_bytes(self) -> int:
@@ -103,7 +104,7 @@ class ServerFindings:
     - `extra_bytes`: the memory that its estimate lacks. A failure has shown that it needs `least_extra_bytes`, whatever its cache is.
     - `token_bytes`: what a token costs, if that differs from the estimate. `last_cache`: the room and the tokens of its last start.
     - `failures`, `failed_bytes`: how often it has failed in a part of its GPUs, and with which size at last. It then `needs_whole` ones.
-      With `was_too_small`, the error has blamed that size.
+      With `was_too_small`, the error has blamed that size. A `trial_bytes` is a larger part, which it tries before whole GPUs.
     - `was_crowded`, `has_retried`: it has had one more start with the same size, after others took its memory or after another error.
     - `context_limit`: the model's own context. `whole_context`: the shorter one that whole GPUs hold.
     - `max_batch`: the most requests that a hybrid model has recurrent states for.
@@ -118,6 +119,7 @@ class ServerFindings:
     failed_bytes: int = 0
     needs_whole: bool = False
     was_too_small: bool = False
+    trial_bytes: int = 0
     was_crowded: bool = False
     has_retried: bool = False
     context_limit: int = 0

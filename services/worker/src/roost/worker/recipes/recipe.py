@@ -6,7 +6,8 @@ from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.differences import describe, differences
 from roost.worker.core.cache.residency import Cause
-from roost.worker.engines.command.command_line import reserves_gpu_memory, reserves_ram
+from roost.worker.engines.command.command_line import counts_free_memory, reserves_gpu_memory, reserves_ram
+from roost.worker.engines.command.cpu_memory import cpu_size
 from roost.worker.engines.command.families.parsers import TOOL_FLAG
 from roost.worker.engines.gguf.pooling import pooling_of
 from roost.worker.engines.server_flags import has_flag, makes_pooling_model, stated_fraction
@@ -122,13 +123,20 @@ def _on_host(spec: ModelSpec, ram: ServerRam | None, machine: Machine) -> ModelS
         # Such a server may hold RAM through the GPU, which no measurement of its processes shows.
         is_unified = machine.has_unified_memory and machine.gpus is None and spec.engine == COMMAND and spec.gpus != 0
         fills_its_share = reserves_ram(spec) or (is_unified and reserves_gpu_memory(spec))  # whatever the size of its files
-        estimate = spec.size_bytes or (0 if fills_its_share else ram.estimate_bytes)
+        stated_bytes = spec.size_bytes or (_fraction_bytes(spec, machine) if is_unified else 0)
+        estimate = stated_bytes or (0 if fills_its_share else ram.estimate_bytes)
         size_bytes = (ram.measured.size_bytes if ram.measured.is_complete else max(ram.measured.size_bytes, estimate)) or machine.open_bytes
         spec = replace(spec, size_bytes=max(size_bytes, estimate or machine.open_bytes) if is_unified else size_bytes)
     if spec.gpus and machine.gpus is None and not (machine.has_unified_memory or spec.is_simulated):
         # The worker must reject a model that is configured for GPUs, instead of running it on the CPU.
         return replace(spec, footprint=Footprint(spec.gpus, -(-spec.memory_bytes // spec.gpus), 0))
     return spec
+
+
+def _fraction_bytes(spec: ModelSpec, machine: Machine) -> int:
+    """Return the unified memory of a vLLM server that states its fraction, or 0. SGLang's is of what is free, so it needs all of that."""
+    share_bytes = 0 if counts_free_memory(spec) else round(stated_fraction(spec)[1] * machine.unified_bytes)
+    return min(machine.open_bytes, cpu_size(share_bytes)) if share_bytes else 0
 
 
 def _on_gpus(spec: ModelSpec, facts: Facts, machine: Machine, space: GpuSpace, *, is_whole: bool) -> ModelSpec:

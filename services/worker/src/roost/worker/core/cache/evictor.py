@@ -1,7 +1,7 @@
 """Free memory for a load: choose the models to evict, then unload them, drain them or put them to sleep."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from roost.cluster.decision import Tenant
@@ -58,15 +58,8 @@ class Evictor:
         waiting to load, or None if the aim is only to get back within the memory budget.
         """
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
-        named = {replica: place for place, replica in enumerate(() if head is None else head.in_place_of)}
-        candidates = [each for each in self._victims(now) if head is None or each.replica != head.replica or each.awake is None]
-        if head is not None and self._table.has_priorities:
-            candidates = self._less_urgent(candidates, wanted, head.urgency, now)
-        if head is not None and tenant is not None:
-            fair = self._fair_victims(candidates, wanted, head, tenant, now)
-            # The models that are spared for their priority and those spared for their tenant may leave too little together.
-            if not self._table.has_priorities or self._budget.fits_after(wanted, [*closing, *fair], Holding(0)):
-                candidates = fair
+        named = {replica: place for place, replica in enumerate(() if head is None else head.idle_victims or head.in_place_of)}
+        candidates = self._victims(now) if head is None else self._candidates(wanted, head, tenant, closing, now)
         holder = None if head is None else self._table.port_holder(head.replica)
         displaced = [] if holder is None or holder.stage is Stage.CLOSING else [holder]
         displaced += [] if head is None else head.displaced_siblings
@@ -92,6 +85,23 @@ class Evictor:
             elif victim.stage is not Stage.CLOSING:  # a sleeper may just have given its RAM to another victim
                 effects += self._evict(victim, wanted, head, None if victim in displaced else [*closing, *victims], now)
         return draining
+
+    def _candidates(self, wanted: Holding, head: Residency, tenant: Tenant | None, closing: list[Residency], now: float) -> list[Residency]:
+        """Return the models that priorities and tenants' shares let a load evict, in eviction order."""
+        candidates = [each for each in self._victims(now) if each.replica != head.replica or each.awake is None]
+        if self._table.has_priorities:
+            candidates = self._less_urgent(candidates, wanted, head.urgency, now)
+        if tenant is None:
+            return candidates
+        fair = self._fair_victims(candidates, wanted, head, tenant, now)
+        # The models that are spared for their priority and those spared for their tenant may leave too little together.
+        return fair if not self._table.has_priorities or self._budget.fits_after(wanted, [*closing, *fair], Holding(0)) else candidates
+
+    def may_replace(self, idle: Sequence[Replica], wanted: Holding, head: Residency, tenant: Tenant | None, now: float) -> bool:
+        """Return whether those of the `idle` models that a load may evict hold enough memory for it."""
+        closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
+        allowed = [each for each in self._candidates(wanted, head, tenant, closing, now) if each.replica in idle]
+        return self._budget.fits_after(wanted, [*closing, *allowed], Holding(0))
 
     def _evict(
         self, victim: Residency, wanted: Holding, head: Residency | None, leaving: list[Residency] | None, now: float

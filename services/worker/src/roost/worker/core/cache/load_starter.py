@@ -69,7 +69,7 @@ class LoadStarter:
         while unblocked := {replica: each for replica, each in self._table.waiting.items() if not self._is_blocked(each, now)}:
             head, tenant = self._next_load(unblocked, now)
             self._line_up(head, now)
-            self._size(head, effects, now)
+            self._size(head, tenant, effects, now)
             head.displaced_siblings = self._siblings_in_the_way(head, now)
             self._keep_off(head, ())
             self._line_up(head, now)  # with its new size
@@ -98,7 +98,7 @@ class LoadStarter:
             self._keep_off(load, taken)
             if not self._may_pass(load, passed):
                 continue
-            self._size(load, effects, now)
+            self._size(load, tenant, effects, now)
             self._keep_off(load, taken)
             if not self._may_pass(load, passed):
                 continue
@@ -113,7 +113,7 @@ class LoadStarter:
     def _cards_awaited_by(self, load: Residency, now: float) -> tuple[int, ...]:
         resident = self._table.resident.get(load.replica)
         wanted = needs_of(load, resident)
-        return self._evictor.likely_gpus(wanted, now, load.in_place_of) + (() if resident is None else resident.cards)
+        return self._evictor.likely_gpus(wanted, now, load.idle_victims or load.in_place_of) + (() if resident is None else resident.cards)
 
     def _may_pass(self, load: Residency, passed: list[Residency]) -> bool:
         if load.footprint is None or not load.footprint.gpus or load.replica in self._table.resident or load.urgency == BACKGROUND:
@@ -194,16 +194,21 @@ class LoadStarter:
                 why += f". Other workers share that memory: {'; '.join(others)}"
             raise NoCapacity(why, PINNED_RETRY_S)
 
-    def _size(self, head: Residency, effects: list[CacheEffect], now: float) -> None:
+    def _size(self, head: Residency, tenant: Tenant | None, effects: list[CacheEffect], now: float) -> None:
         """Give the next load the KV cache and device that the sizer chooses, and restart the models that shrink for it."""
         resident = self._table.resident.get(head.replica)
         if self._sizer is None or (resident is not None and resident.stage is Stage.READY):
             return
-        if (choice := self._sizer.for_load(head, now)) is None:
+        choice = self._sizer.for_load(head, now)
+        if choice is not None and choice.idle_victims:
+            wanted = choice.option.holding.avoiding(self._table.sibling_cards(head.replica))
+            if not self._evictor.may_replace(choice.idle_victims, wanted, head, tenant, now):
+                choice = self._sizer.for_load(head, now, may_evict_idle=False)
+        if choice is None:
             return
         head.option = choice.option if choice.option.tokens else None
         head.is_for_agents = choice.is_for_agents
-        head.in_place_of = tuple(dict.fromkeys((*choice.idle_victims, *head.in_place_of)))
+        head.idle_victims = tuple(choice.idle_victims)
         if head.option is not None and not head.is_retry:  # a retry has reserved whole GPUs
             head.size_bytes, head.footprint = head.option.holding
         priority = min(0, head.urgency)

@@ -212,6 +212,12 @@ class ModelCache:
             return False
         return self.budget.fits_now(Holding(size_bytes, footprint).avoiding(self._table.sibling_cards(replica)), staying, self.waiting)
 
+    def fits_beside_others(self, replica: Replica, wanted: Holding) -> bool:
+        """Return whether the model would fit if it restarted, and no other model were evicted."""
+        staying = [each for each in self.resident if each.replica != replica and (each.is_stuck or each.stage is not Stage.CLOSING)]
+        waiting = [each for each in self.waiting if each.replica != replica]
+        return self.budget.fits_now(wanted.avoiding(self._table.sibling_cards(replica)), staying, waiting)
+
     def fits_beside_pinned(self, replica: Replica, wanted: Holding) -> bool:
         """Return whether the model would fit if every other model that can be evicted had gone."""
         wanted = wanted.avoiding(self._table.sibling_cards(replica))

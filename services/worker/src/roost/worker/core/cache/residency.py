@@ -82,6 +82,7 @@ class Residency:
     ready_at: float = 0.0
     idle_since: float = 0.0
     in_place_of: tuple[Replica, ...] = ()  # replicas to evict first to free memory for this one
+    idle_victims: tuple[Replica, ...] = ()  # they go first instead, for a cache beyond its need; chosen anew with its option
     displaced: tuple[ModelOrReplica, ...] = ()  # other workers' models that have given way to this load
     recent_tenants: dict[Tenant, float] = field(default_factory=dict)  # when each tenant last used it, oldest first
     recent_until: float = 0.0  # until when it counts as used lately, by requests other than background work

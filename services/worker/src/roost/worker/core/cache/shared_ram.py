@@ -97,7 +97,7 @@ class SharedRam:
         is_loaded = resident is not None and resident.stage is Stage.READY  # it drains, and needs RAM only after that
         wanted = Holding(0) if is_loaded else needs_of(head, resident)
         place = self._head_since - head.urgency * self._aging_s
-        in_place_of = [each.key for each in (*head.in_place_of, *self._evictor.forced_out(wanted, head, now))]
+        in_place_of = [each.key for each in (*head.in_place_of, *head.idle_victims, *self._evictor.forced_out(wanted, head, now))]
         return WaitingLoad(head.replica.key, wanted.host_bytes, place, head.urgency, in_place_of)
 
     def _held(self, residency: Residency, now: float) -> HeldModel:

@@ -30,6 +30,7 @@ from roost.worker.core.memory.sizer import ModelSizer
 GROWTH_FACTOR: Final = 4
 LOST_RESTARTS: Final = 3.0
 LONG_PROMPT_TOKENS: Final = 12_000  # as an agent's, whose conversations are worth all the free memory
+AWAITS_COUNT: Final = 1  # the cache that a prompt requires while it may be too long for the model
 FULL_SHARE: Final = 0.5  # of a cache; beside less, a server's queue waits for compute
 
 
@@ -43,7 +44,7 @@ def paged_need(size: AutoSize, prompt_tokens: int, max_tokens: int, *, is_counte
         least_tokens, most_tokens = round(prompt_tokens / DENSE_FACTOR), round(prompt_tokens * DENSE_FACTOR)
     ample = MAX_CONTEXT_TOKENS if prompt_tokens > LONG_PROMPT_TOKENS and least_tokens < size.context_limit else 0
     if prompt_tokens >= size.context_limit:
-        return CacheNeed(required=1, ample=ample)
+        return CacheNeed(required=AWAITS_COUNT, ample=ample)
     # If the low estimate is wrong, the server rejects a request with a limit. It would cut the response to one without.
     required = least_tokens + max_tokens if max_tokens else prompt_tokens + size.response_tokens
     likely = most_tokens + (max_tokens or size.response_tokens)
@@ -72,7 +73,7 @@ class CacheGrowth:
     # --- for a request ---
 
     def replica_for(self, replica: Replica, need: CacheNeed, now: float, *, may_start: bool) -> Replica:
-        """Return the replica for an arriving request that was meant for `replica`: one that holds it, if need be a new one."""
+        """Return the replica for a request that was meant for `replica`: one that holds it, if need be a new one."""
         residency = self._cache.get(replica)
         tokens = max(need.required, need.likely)
         if residency is None or (residency.can_hold(tokens) and not residency.is_replaced):
@@ -81,7 +82,7 @@ class CacheGrowth:
             is_usable = other.is_serving or other.stage is Stage.LOADING
             if is_usable and other.can_hold(tokens if not residency.is_replaced else need.required):
                 return other.replica
-        if not may_start or residency.can_hold(tokens):
+        if not may_start or need.required == AWAITS_COUNT or residency.can_hold(tokens):
             return replica
         return self._start_beside(residency, self._step_for(residency, need), now) or replica
 

@@ -42,7 +42,7 @@ class ModelSizer:
         self._restart_s = models.restart_s
         self._is_protected = is_protected
 
-    def for_load(self, head: Residency, now: float) -> MemoryChoice | None:
+    def for_load(self, head: Residency, now: float, *, may_evict_idle: bool = True) -> MemoryChoice | None:
         """Choose for the load at the head of the queue. Return None if neither it nor a loaded model has a choice."""
         resident = self._table.resident.get(head.replica)
         is_asleep = resident is not None and resident.awake is not None  # it wakes with the size that it had
@@ -59,7 +59,7 @@ class ModelSizer:
             claim = claim._replace(need=self._with_usual_size(head, claim, now))
         if head.displaced and self._could_return(head.displaced, options.sizes.covering(need.required), view):
             claim = claim._replace(need=claim.need._replace(ample=0), is_generous=False)
-        choice = choose(claim, view)
+        choice = choose(claim, view if may_evict_idle else view._replace(without_idle=None))
         return choice._replace(is_for_agents=claim.need.spare > 0)
 
     def _with_usual_size(self, head: Residency, claim: Claim, now: float) -> CacheNeed:

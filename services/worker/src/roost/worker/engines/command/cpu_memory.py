@@ -23,6 +23,11 @@ def cpu_fraction(size_bytes: int, visible_bytes: int) -> float:
     return min(MAX_FRACTION, max(model_bytes, size_bytes / 4) / visible_bytes)
 
 
+def cpu_size(model_bytes: int) -> int:
+    """Return the size of all of a server's processes, if its share is `model_bytes`."""
+    return round((model_bytes + OTHER_PROCESSES_BYTES) / (1 - GROWTH_SHARE))
+
+
 def visible_ram_bytes(sysfs: Path = Path("/sys")) -> int:
     """Return the RAM that the share refers to. Of unequal NUMA nodes, assume the largest."""
     nodes, limits = [], []

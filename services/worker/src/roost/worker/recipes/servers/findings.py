@@ -2,6 +2,7 @@
 
 1. A server that rejects an argument which Roost has added starts again without it.
 2. One that lacks memory in a part of its GPUs starts again on all of them, as if it were not sized. Beside a pin, it gets a larger part.
+   If its error blames its size, it first tries the free memory, so that its neighbours can stay.
 3. After any other failure, or if others have taken its memory, it first gets one more start with the same size.
 4. A hybrid model whose batch is too large for whole GPUs gets the batch that vLLM names.
 5. The KV cache that a server states shows how much memory its estimate lacks. Two different sizes also show what a token costs.
@@ -92,13 +93,20 @@ def _after_sized_failure(findings: ServerFindings, size_bytes: int, errors: str,
     was_crowded = was_crowded or bool(_CROWDED.search(errors))
     if was_crowded and not findings.was_crowded:
         return replace(findings, was_crowded=True), "once more with the same memory, of which others had taken a part"
+    if findings.trial_bytes:
+        return replace(findings, trial_bytes=0, was_crowded=False), "on whole GPUs"
     failed = replace(findings, needs_whole=True, failures=findings.failures + 1, failed_bytes=size_bytes, was_crowded=False)
-    return replace(failed, was_too_small=is_too_small and not was_crowded), "with all the memory that it can get"
+    return replace(failed, was_too_small=is_too_small and not was_crowded), "with more memory"
+
+
+def with_trial(findings: ServerFindings, free_bytes: int) -> ServerFindings:
+    """Return the findings of a server that was too small, and first tries the size that free memory holds, or a somewhat larger one."""
+    return replace(findings, trial_bytes=max(free_bytes, round(FAILED_FACTOR * findings.failed_bytes)))
 
 
 def without_whole(findings: ServerFindings, sizing: ServerSizing) -> ServerFindings:
     """Return the findings of a server that would start on whole GPUs, if pins did not prevent that. It gets somewhat more instead."""
-    findings = replace(findings, needs_whole=False)
+    findings = replace(findings, needs_whole=False, trial_bytes=0)
     if findings.failures > MAX_SIZE_FAILURES:
         return findings
     return replace(findings, extra_bytes=max(findings.extra_bytes, _extra_beyond_failure(findings, sizing)))
@@ -129,10 +137,10 @@ def after_start(findings: ServerFindings, start: StatedStart) -> ServerFindings:
     is_size_known = size_bytes > 0 and not unavailable_bytes
     if is_size_known or cache_tokens <= sizing.tokens_in(available_bytes):
         findings = _with_stated_cache(findings, sizing, available_bytes, cache_tokens)
-    if findings.needs_whole and not size_bytes:
+    if findings.needs_whole and (not size_bytes or (findings.trial_bytes and size_bytes > findings.failed_bytes)):
         if findings.was_too_small:
             findings = replace(findings, least_extra_bytes=max(findings.least_extra_bytes, _extra_beyond_failure(findings, sizing)))
-        findings = replace(findings, needs_whole=findings.failures >= MAX_SIZE_FAILURES)
+        findings = replace(findings, needs_whole=findings.failures >= MAX_SIZE_FAILURES, trial_bytes=0)
     return replace(findings, extra_bytes=max(findings.extra_bytes, findings.least_extra_bytes))
 
 

@@ -87,7 +87,7 @@ class ServerSizing:
     usable_share: float
     whole_bytes: int
     usual_tokens: int
-    needs_whole: bool
+    needed_bytes: int  # after a failure; 0 if there was none
     common: AutoSize  # all but the size itself
 
     @property
@@ -96,7 +96,7 @@ class ServerSizing:
 
     @property
     def least_tokens(self) -> int:
-        return self.most_tokens if self.needs_whole else self.usual_tokens
+        return max(self.usual_tokens, self.tokens_in(self.needed_bytes))
 
     @property
     def most_tokens(self) -> int:
@@ -170,7 +170,8 @@ def sizing_for(whole: ModelSpec, entry: ModelSpec, facts: Facts, machine: Machin
         return None
     reachable_tokens = stated_tokens or min(context_limit, findings.whole_context or most_tokens)
     common = AutoSize(0, 0, buffer_bytes, gpus, stated_tokens or context_limit, reachable_tokens, response_tokens)
-    return ServerSizing(fixed_bytes, findings.extra_bytes, cache, usable_share, whole_bytes, usual_tokens, findings.needs_whole, common)
+    needed_bytes = min(findings.trial_bytes or whole_bytes, whole_bytes) if findings.needs_whole else 0
+    return ServerSizing(fixed_bytes, findings.extra_bytes, cache, usable_share, whole_bytes, usual_tokens, needed_bytes, common)
 
 
 def memory_flag(entry: ModelSpec) -> str:
