@@ -234,3 +234,15 @@ async def test_replaced_weights_restart_the_replicas_in_turn_and_no_caller_waits
             assert (await ask(running, replica=2))["pid"] not in old
             await eventually(lambda: old[1] not in set().union(*holders(gpus)))
         assert 0 not in serving
+
+
+async def test_a_stream_that_freezes_midway_is_sent_back_for_a_sibling(tmp_path, gpus, monkeypatch):
+    monkeypatch.setattr("roost.worker.engines.command.engine.MIN_STALL_S", 0.3)
+    monkeypatch.setattr("roost.worker.engines.command.model.MEASURE_S", 0.1)
+    async with gpu_worker(tmp_path, server("a", tmp_path, 20, "owner=vllm")) as running:
+        _, second = await load_both(running, "a")
+        with pytest.raises(EngineFailed) as raised:
+            await ask(running, "a", "freeze midway", replica=1, generation_id=os.urandom(16))
+        assert raised.value.has_other_replica
+        assert (await ask(running, "a", replica=1))["pid"] == second
+        assert "a" not in running.reporter.state().failing
