@@ -97,6 +97,7 @@ class _Census(NamedTuple):
     in_use: frozenset[str]
     replicas: int
     spares: int
+    left_bytes: float  # if each model in use had one replica; negative if they do not all fit
     tenants_of: dict[str, list[Tenant]]
     held_bytes: dict[str, float]  # by tenant name
 
@@ -105,8 +106,8 @@ class MemoryClaims:
     """Ranks the claims to full memory, where prices alone would favour whoever has the most requests.
 
     - A model's first replica comes before another model's spare one. It displaces the spare, and no spare displaces it while it is in use.
-    - That holds while there are enough replicas for each model in use to have one. With more models, they take turns in any case, and
-      would leave a busy one a single replica. Spare replicas then keep up to `spare_replica_share` of all, and prices decide the rest.
+    - That holds while there are enough replicas and enough bytes for each model in use to have one. Otherwise the models take turns in any
+      case, and would leave a busy one a single replica. Spares then keep up to `spare_replica_share` of all, and prices decide the rest.
     - A tenant's first replica displaces the models of a tenant that holds more memory for its weight, and not those of one that holds less.
     """
 
@@ -115,7 +116,7 @@ class MemoryClaims:
         self._fleet = fleet
         self._eviction = eviction
         self._used_at: dict[tuple[str, Tenant], float] = {}
-        self._cached = _Census(-math.inf, frozenset(), 0, 0, {}, {})
+        self._cached = _Census(-math.inf, frozenset(), 0, 0, 0, {}, {})
 
     def record_use(self, model: str, tenant: Tenant) -> None:
         """Note that a tenant's request for the model was placed."""
@@ -128,7 +129,7 @@ class MemoryClaims:
         if len(self._fleet.ready_on(model)) > 1:
             return False
         census = self._census()
-        is_kept = model in census.in_use and self._do_firsts_lead(census, len(census.in_use), census.spares + 1)
+        is_kept = model in census.in_use and self._do_firsts_lead(census, model, census.spares + 1)
         return is_kept and self._fleet.rules.apply(CLAIM_RULE)
 
     def evicts_better_claim(self, candidate: Candidate, request: PlacementRequest) -> bool:
@@ -154,7 +155,7 @@ class MemoryClaims:
         Without `only_spares`, they may be the only replicas of another tenant's models.
         """
         fleet, census = self._fleet, self._census()
-        do_spares_yield = self._do_firsts_lead(census, len(census.in_use | {request.model}), census.spares)
+        do_spares_yield = self._do_firsts_lead(census, request.model, census.spares)
         spares = self._spares_for(request) if do_spares_yield and census.spares else []
         # Spare replicas go first, whoever holds them.
         found = self._cheapest_among(spares, request)
@@ -162,8 +163,17 @@ class MemoryClaims:
             found = self._cheapest_among(spares + excess, request)
         return found if found is not None and fleet.rules.apply(CLAIM_RULE) else None
 
-    def _do_firsts_lead(self, census: _Census, models: int, spares: int) -> bool:
-        return models <= census.replicas or spares > self._tuning.spare_replica_share * census.replicas
+    def _do_firsts_lead(self, census: _Census, model: str, spares: int) -> bool:
+        """Return whether the model fits beside those in use, or else whether this many spares are more than their share.
+
+        Neither count is enough alone: small replicas make no room for a large model, and free bytes may be scattered over many GPUs.
+        """
+        added = [] if model in census.in_use else [self._size_of(model)]
+        do_all_fit = len(census.in_use) + len(added) <= census.replicas and sum(added) <= census.left_bytes
+        return do_all_fit or spares > self._tuning.spare_replica_share * census.replicas
+
+    def _size_of(self, model: str) -> int:
+        return min([self._eviction.estimates.size_bytes(group.members[0], model) for group in self._fleet.groups_for(model)], default=0)
 
     def _spares_for(self, request: PlacementRequest) -> list[tuple[Candidate, str]]:
         """Return the replicas beyond each model's first, or beyond its `min_copies`.
@@ -196,8 +206,7 @@ class MemoryClaims:
         """Return the only replicas of models whose tenants would all still hold more than the request's, once its model has loaded."""
         fleet, census = self._fleet, self._census()
         tenant = request.tenant or NO_TENANT
-        sizes = [self._eviction.estimates.size_bytes(group.members[0], request.model) for group in fleet.groups_for(request.model)]
-        own_share = self._share_of(tenant) + min(sizes, default=0) / tenant.weight
+        own_share = self._share_of(tenant) + self._size_of(request.model) / tenant.weight
         found: list[tuple[Candidate, str]] = []
         for model, tenants in census.tenants_of.items():
             ready = fleet.ready_on(model)
@@ -276,4 +285,6 @@ class MemoryClaims:
                 held_bytes[tenant.name] = held_bytes.get(tenant.name, 0.0) + model_bytes[model] / len(tenants)
         # A provider's model takes no memory, and so competes with no other.
         competing = frozenset([model for model in in_use if fleet.groups_for(model) and not fleet.is_external(model)])
-        return _Census(now, competing, replicas, replicas - len(model_bytes), tenants_of, held_bytes)
+        capacity_bytes = sum([(each.state.memory_capacity_bytes or math.inf) - each.unusable_bytes for each in fleet.candidates()])
+        left_bytes = capacity_bytes - sum([self._size_of(model) for model in competing])
+        return _Census(now, competing, replicas, replicas - len(model_bytes), left_bytes, tenants_of, held_bytes)
