@@ -86,7 +86,7 @@ def test_commands_show_the_choices_and_suggest_a_reasoning_parser(tmp_path, monk
     with serving(tmp_path, models, ROOST_WORKER_VLLM_SPARE="false") as server:
         commands = {name: json.dumps(json.loads(server.roost("models", "show", name, "--json"))["command"]) for name in "ac"}
         assert "--tool-call-parser hermes" in commands["a"]
-        assert "unheard_of" in commands["c"]
+        assert "--tool-call-parser" not in commands["c"]
         assert "a-secret" not in commands["c"]
         assert "--reasoning-parser" not in ask(server.http, "a")["argv"]
         assert server.run("doctor").stdout.count("--reasoning-parser") == 2
