@@ -213,6 +213,18 @@ def test_a_quiet_tenants_load_does_not_wait_for_a_floods_backlog_and_the_backlog
     assert (len(worker.served), worker.loads) == (101, ["m1", "m0", "m1"])
 
 
+def test_a_quiet_tenants_load_does_not_wait_for_the_backlog_behind_the_floods_own_next_load():
+    worker = SteppedWorker()
+    worker.send(QUIET, "m0")  # as many loads as the flood will have had, whose turn is then next
+    worker.finish()
+    worker.send(FLOOD, "m1", count=100)
+    worker.send(FLOOD, "m2", count=100)
+    quiet = worker.send(QUIET, "m0")
+    worker.finish()
+    assert worker.served.index(quiet) <= 10
+    assert len(worker.served) == 202
+
+
 def test_tenants_with_similar_backlogs_do_not_preempt_each_other():
     worker = SteppedWorker()
     worker.send(FLOOD, "m1", count=60)

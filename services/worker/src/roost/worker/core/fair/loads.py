@@ -101,8 +101,20 @@ class FairLoads:
         """Return the queued requests to postpone so that other tenants' backlogs do not delay a model load for `tenant`.
 
         `load` is the model waiting for memory, and `victim` the model to evict for it. Normally `victim` finishes all its queued requests
-        first. Postponed requests instead run after `victim` is reloaded.
+        first. Postponed requests instead run after `victim` is reloaded. The loads behind `load` wait for that memory too, so each
+        other tenant's first one has the same right.
         """
+        loads = list(waiting_loads)
+        firsts = {tenant: load}
+        for each in loads:
+            if each.replica != victim.replica:
+                for other in sorted(_tenants_of(each)):
+                    firsts.setdefault(other, each)
+        return next(filter(None, (self._backlog_before(victim, first, loads, owner, now) for owner, first in firsts.items())), [])
+
+    def _backlog_before(
+        self, victim: Residency, load: Residency, waiting_loads: list[Residency], tenant: Tenant, now: float
+    ) -> list[Lease]:
         waiting = sum(lease.tenant is not None for lease in load.leases)
         backlog = [
             lease for lease in victim.leases if not lease.is_running and lease.tenant is not None and lease.tenant.name != tenant.name
