@@ -71,3 +71,27 @@ def test_no_log_holds_a_secret(tmp_path):
         assert "files.example" in (text := (tmp_path / name).read_text())
         assert "SECRET" not in text
     assert all(map(json.loads, (tmp_path / "json").read_text().splitlines()))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"args": ["--api-key", "hush", "hush too", "--dtype", "auto"]},
+        {"args": ["--hf_token=hush it", "--admin-api-key", 'a"hush\\', "--dtype=auto"]},
+        {"command": ["sh", "-c", 'HF_TOKEN=hush serve --api-key "a hush" --hf-token=hush --dtype auto']},
+        {"options": {"env": {"VLLM_API_KEY": "hush", "MODE": "auto"}}},
+        {"log": "ServerArgs(api_key='hush', dtype='auto') {'api_key': ['hush', 'hush']}"},
+        {"args": ["auto", "--api-key="], "last": "--api-key", "next": "serve --api-key "},
+    ],
+)
+def test_the_secrets_of_flags_and_variables_are_hidden(settings):
+    shown = without_secrets(json.dumps(settings))
+    assert json.loads(shown).keys() == settings.keys()
+    assert "auto" in shown
+    assert "hush" not in shown + without_secrets(repr(settings))
+    assert without_secrets(shown) == shown
+
+
+def test_placeholders_and_similar_names_stay():
+    text = json.dumps({"args": ["--api-key", "{key}", "--max-tokens", "5"], "api_key_env": "KEY", "env.HF_TOKEN": "${HF_TOKEN}"})
+    assert without_secrets(text) == text

@@ -32,8 +32,10 @@ HARMFUL = {
     "args": [
         *([word] for word in ("--trust-remote-code", "--trust-remote", OUTSIDE, "", "--dtype", "--dtype=", "--enforce-eager=1", "{key}")),
         *(["--dtype", word] for word in ("--trust-remote-code", OUTSIDE, "../x", "{key}", "half --trust-remote-code", "@file")),
-        *([flag, "x"] for flag in ("--config", "--chat-template", "--tool-parser-plugin", "--middleware", "--host", "--download-dir")),
+        *([flag, "x"] for flag in ("--config", "--chat-template", "--tool-parser-plugin", "--middleware", "--api-key", "--download-dir")),
         ["--dtype", "half", "positional"],
+        *(["--served-model-name", "x", word] for word in ("--trust-remote-code", "@file", "{key}")),
+        ["--host", "x", "positional"],
     ],
     "source": [
         *(f"path:{path}" for path in (f"{OUTSIDE}", "../outside.gguf", "~/m.gguf", "link.gguf", ".state/snapshot", ".", " /etc/passwd")),
@@ -167,3 +169,8 @@ def test_mere_data_is_taken(take, tmp_path):
         assert take(entry).name == "m"
     assert take({"source": f"path:{tmp_path}/outside.gguf"}, model_folders=(tmp_path,)).name == "m"
     assert take({"command": ["server", "{port}"]}, cluster_models="trusted").command
+
+
+def test_pasted_flags_that_are_left_out_or_only_name_the_model_need_no_trust(take):
+    names = ("--served-model-name", "Qwen/Qwen3-8B", "other")
+    assert take({"preset": "vllm", "source": "hf:org/repo", "args": ["--host", "0.0.0.0", "--port=8000", *names]}).server_args == names

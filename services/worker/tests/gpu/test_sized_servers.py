@@ -84,6 +84,8 @@ async def test_a_long_prompt_makes_a_server_grow_and_its_size_outlasts_the_worke
         assert (await ask(running, "a", 100_000))["pid"] == large["pid"]
         await eventually(lambda: any(json.loads(each.read_text())["cache_tokens"] for each in tmp_path.glob("files/measured/sizes/*.json")))
     async with worker(tmp_path, catalogue) as running:
+        shown = running.runtime.preparation.recipes.at_size("a", running.runtime.core.sizer.sized_tokens("a"))
+        assert shown.spec.auto_size.cache_tokens > 2 * small["cache_tokens"]
         assert (await ask(running, "a"))["cache_tokens"] >= large["cache_tokens"]
     assert not gpus.failures()
 
@@ -356,3 +358,24 @@ async def test_long_prompts_at_two_replicas_restart_only_one(tmp_path, cards):
         gate.touch()
         assert all(await sent)
         assert 0 not in serving
+
+
+@pytest.mark.parametrize("share", ["0.1", "0.21"], ids=["below its weights", "no room for a cache"])
+async def test_a_stated_fraction_that_is_too_small_evicts_nobody_and_is_named(tmp_path, cards, share):
+    cards()
+    async with worker(tmp_path, many(tmp_path, "bcde") + unsized("a", tmp_path, "--gpu-memory-utilization", share)) as running:
+        for name in "bc":
+            await ask(running, name)
+        with pytest.raises(ModelLoadFailed, match=f"--gpu-memory-utilization {share}"):
+            await ask(running, "a")
+        assert ready(running) == {"b", "c"}
+
+
+async def test_a_prompt_that_no_card_holds_restarts_nothing(tmp_path, cards):
+    cards(size_gb=24)
+    async with worker(tmp_path, many(tmp_path, weights_gb=8)) as running:
+        pids = [(await ask(running, name))["pid"] for name in "a"]
+        assert listed(running, "a").context_tokens < 128_000
+        with pytest.raises(InvalidField):
+            await ask(running, "a", 128_000)
+        assert [(await ask(running, name))["pid"] for name in "a"] == pids

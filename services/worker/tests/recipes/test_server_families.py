@@ -205,3 +205,22 @@ def test_a_hybrid_model_gets_whole_gpus_before_a_smaller_batch():  # vllm-projec
     first, _ = after_failure(NO_FINDINGS, spec, output)
     second, _ = after_failure(first, replace(spec, auto_size=None), output)
     assert [(each.needs_whole, each.max_batch) for each in (first, second)] == [(True, 0), (True, 12)]
+
+
+def test_the_least_cache_follows_a_short_context_and_an_encoder_has_none():
+    usual, short = recipe({}).spec.auto_size, recipe({}, "--max-model-len", "8192").spec.auto_size
+    assert 8192 < short.cache_tokens <= usual.cache_tokens / 2
+    encoder = recipe({"model_type": "xlm-roberta", "max_position_embeddings": 8194}, weights_gb=1.1).spec.auto_size
+    assert encoder.size_bytes < 3.5 * GB
+
+
+@pytest.mark.parametrize(("fields", "is_needed"), [({}, False), ({"ignore_eos": True}, True), ({"min_tokens": 90_000}, True)])
+def test_a_generous_output_limit_is_lowered_before_a_server_grows_unless_it_will_be_used(fields, is_needed):
+    spec = replace(recipe({}).spec, max_tokens=MAX_CONTEXT_TOKENS)
+    body = json.dumps({"prompt": "five words are its prompt", "max_tokens": 100_000, **fields}).encode()
+    fit = RequestFit(UpstreamBody(HttpRequest("/v1/completions", body), "m", spec), 0)
+    assert (fit.estimated_need(spec).required > spec.auto_size.cache_tokens) == is_needed
+    error = "This model's maximum context length is 40000 tokens. However, you requested 100000 output tokens"
+    while fit.gives_up_wish(spec, error):
+        pass
+    assert fit.estimated_need(spec).required >= (90_000 if is_needed else spec.auto_size.response_tokens)

@@ -127,6 +127,8 @@ def _resident(label: str, model: ModelStatus, state: WorkerState) -> str:
         text += f" ({model.in_flight} running, {model.queued} queued)"
     if model.phase is not ModelPhase.READY:
         text += " (loading, overdue)" if is_overdue(state, model) else " (loading)"
+    elif is_overdue(state, model):
+        text += " (requests overdue)"
     if model.is_pinned:
         text += " (pinned)"
     elif model.is_protected:

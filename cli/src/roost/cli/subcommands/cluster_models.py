@@ -30,6 +30,7 @@ from roost.cluster.errors import EditConflict, RoostError, UnknownEntry
 from roost.cluster.models.preset_args import argument_warnings
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
+from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import format_size
 from roost.infra.catalogue_file import truncate_names
 from roost.infra.config.codec import entry_json
@@ -138,6 +139,7 @@ def show(
             description = await admin.describe(model) if model else DescribeModelResponse()
             missing = await _missing_uploads(admin, entries)
             is_one_machine = await admin.is_one_machine()
+        entries = [replace(entry, settings_json=without_secrets(entry.settings_json)) for entry in entries]
         if as_json and name:
             print_json(entry_json(entries[0]) | ({"fits": list(map(fit_json, fits)), **description_json(description)} if model else {}))
         elif as_json:

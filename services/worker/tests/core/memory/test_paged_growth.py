@@ -130,3 +130,11 @@ def test_a_server_whose_tokens_cost_more_than_planned_grows_up_to_the_whole_card
     assert world.ask("a", 3000).result == "ok"
     world.cost = learned_cost
     assert world.ask("a", 17_900).result == "ok"
+
+
+@pytest.mark.parametrize("max_tokens", [30_000, 500_000])
+def test_a_generous_output_limit_evicts_and_restarts_nobody(max_tokens):
+    world = PagedWorld()
+    world.keep_using("abc")
+    world.ask("a", 5, max_tokens)
+    assert (world.starts(), world.core.lifecycle.evictions) == ("abc", 0)

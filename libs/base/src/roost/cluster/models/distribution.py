@@ -38,7 +38,7 @@ class NotData(InvalidField):
     """A distributed entry has a setting that only a worker's own file may have."""
 
     def __init__(self, field: str, what: str) -> None:
-        super().__init__(field, f"{what}, unless the entry is in a file; {_FIX}")
+        super().__init__(field, f"{what}, unless the entry is in a file; {'remove that argument, or ' if field == 'args' else ''}{_FIX}")
 
 
 def check_is_data(spec: ModelSpec) -> None:

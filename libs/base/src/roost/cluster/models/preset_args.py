@@ -129,6 +129,8 @@ def _contradictions(words: list[str], entry: Mapping[str, object]) -> Iterator[s
     context_tokens = limits.get("context_tokens") if isinstance(limits, Mapping) else None
     split = [part for word in words for part in word.split("=", 1)]
     for flag, value in pairwise(split):
+        if flag.replace("_", "-") in _SHARES and entry.get("size"):
+            yield f"{flag} {value} overrides `size` as the server's limit; remove one of them"
         is_context = flag.replace("_", "-") in _CONTEXTS and re.fullmatch("[0-9]{1,10}", value)
         if is_context and isinstance(context_tokens, int) and int(value) != context_tokens:
             yield f"{flag} {value} overrides limits.context_tokens, which is {context_tokens}; remove one of them"
@@ -165,7 +167,7 @@ def _own_flags(words: list[str], options: Mapping[str, object], name: str, sourc
         flag = next(_find(words, _NAME_FLAGS)).flag
         yield f"{flag} names the model only on its server; give callers another name with `aliases`"
     if stated_key(words, "") and "api_key_env" not in options:
-        yield "--api-key protects only the server, and `ps` shows it; remove it, and give callers keys with `roost api-keys create`"
+        yield "only the server checks --api-key, and `ps` shows it; remove it, and give callers keys with `roost api-keys create`"
     try:
         check_weights_flag(words, source)
     except InvalidField as error:

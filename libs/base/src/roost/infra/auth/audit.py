@@ -36,7 +36,7 @@ class Audit:
 
 
 def _request_fields(request: object) -> Mapping[str, str]:
-    """Return the request's fields for the audit line, without bytes fields (keys), nested messages and the secrets of URLs."""
+    """Return the request's fields for the audit line, without bytes fields (keys), nested messages and the secrets in their text."""
     if not isinstance(request, Message):
         return {}
     shown = {field.name: str(value) for field, value in request.ListFields() if field.type not in _OMITTED_TYPES}

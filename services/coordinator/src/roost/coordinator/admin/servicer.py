@@ -309,7 +309,7 @@ def _is_monitor() -> bool:
 
 
 def _shown(entry: ConfigEntry) -> wire.ConfigEntry:
-    """Encode an entry for a listing, without a key's hash. A monitor does not get the secrets in a source's URL either."""
+    """Encode an entry for a listing, without a key's hash. A monitor does not get the secrets in a URL, a flag or a variable either."""
     if _is_monitor():
         entry = replace(entry, settings_json=without_secrets(entry.settings_json))
     if entry.kind == KEY:

@@ -47,7 +47,9 @@ class RequestFit:
     def estimated_need(self, spec: ModelSpec) -> CacheNeed:
         """Return what the request probably needs of a model."""
         if spec.auto_size is not None:
-            return self._need_on_arrival(spec.auto_size, spec.auto_size.context_limit)
+            return self._need_on_arrival(
+                spec.auto_size, min(DOUBTFUL_SHARE * spec.auto_size.context_limit, spec.auto_size.reachable_tokens)
+            )
         if not (spec.grows_context or spec.cache_tokens):
             return NO_NEED
         limit = spec.context_limit or MAX_CONTEXT_TOKENS  # it is unknown until the model's file is there
@@ -67,21 +69,30 @@ class RequestFit:
         unknown = AutoSize(0, 0, 0, 0, context_limit=MAX_CONTEXT_TOKENS, reachable_tokens=0, response_tokens=RESPONSE_TOKENS)
         return self._need_on_arrival(unknown, 0)
 
-    def _need_on_arrival(self, size: AutoSize, context_tokens: int) -> CacheNeed:
+    def _need_on_arrival(self, size: AutoSize, doubtful_tokens: float) -> CacheNeed:
         """Return a need that evicts no model and starts no replica for a prompt which the server may refuse."""
         need = self.paged_need(size)
-        if self._demand.prompt_tokens < DOUBTFUL_SHARE * context_tokens or self._prompt.field("truncate_prompt_tokens", int) is not None:
+        if self._demand.prompt_tokens < doubtful_tokens or self._prompt.field("truncate_prompt_tokens", int) is not None:
             return need
         return need._replace(required=AWAITS_COUNT)
 
     def paged_need(self, size: AutoSize) -> CacheNeed:
         """Return what the request needs of a vLLM or SGLang server."""
+        size = self._with_sure_response(size)
         prompt, tokens = self._prompt, self.counted_tokens or self._demand.prompt_tokens
         if prompt.field("truncate_prompt_tokens", int) is None:
             return paged_need(size, tokens, self._demand.max_tokens, is_counted=bool(self.counted_tokens))
         # vLLM would cut such a prompt to its present context, instead of rejecting it.
         tokens = self.counted_tokens or round(DENSE_FACTOR * (tokens or len(prompt.http.body) // TOKEN_BYTES))
         return paged_need(size, min(tokens, size.context_limit - 1), self._demand.max_tokens, is_counted=True)
+
+    def _with_sure_response(self, size: AutoSize) -> AutoSize:
+        """Return `size` with the whole output limit as its sure response, if the request says that it will use it."""
+        max_tokens, prompt = self._demand.max_tokens, self._prompt
+        if max_tokens <= size.response_tokens:
+            return size
+        tokens = max_tokens if prompt.field("ignore_eos", bool) else prompt.field("min_tokens", int) or 0
+        return size._replace(response_tokens=max(size.response_tokens, tokens))
 
     def doubtful_tokens(self, size: AutoSize) -> int:
         """Return the cache below which a server should count the prompt before it grows, or 0 if that would decide nothing."""
@@ -122,8 +133,9 @@ class RequestFit:
 
         `prompt_tokens` is the count in its error, or 0.
         """
+        size = self._with_sure_response(size)
         demand, limit = self._demand, size.context_limit
-        output_tokens = demand.max_tokens or size.response_tokens
+        output_tokens = min(demand.max_tokens or size.response_tokens, size.response_tokens)
         counted = prompt_tokens or self.counted_tokens or 0
         if max(context_tokens, counted) >= limit or demand.prompt_tokens > SPARSE_FACTOR * limit:
             return None
@@ -135,16 +147,23 @@ class RequestFit:
         likely = max(required, round(DENSE_FACTOR * demand.prompt_tokens) + output_tokens)
         return CacheNeed(min(required, limit), min(likely, limit))
 
-    def lower_max_tokens(self, loaded: ModelSpec, message: str) -> bool:
+    def gives_up_wish(self, loaded: ModelSpec, message: str) -> bool:
+        """Lower a rejected output limit as far as the response that is sure, before a server grows for it. Return whether that may help."""
+        size = loaded.auto_size
+        if size is None or not size.size_bytes:
+            return False
+        return self.lower_max_tokens(loaded, message, self._with_sure_response(size).response_tokens)
+
+    def lower_max_tokens(self, loaded: ModelSpec, message: str, least_tokens: int = 1) -> bool:
         """Lower an output limit that a server such as vLLM has rejected with `message`. Return whether that may help."""
         demand = self._demand
         sent = demand.max_tokens - self._resumed_tokens
-        if sent <= 1 or not engine_kind(loaded.engine).is_external:
+        if sent <= least_tokens or not engine_kind(loaded.engine).is_external:
             return False
-        tokens = lowered_max_tokens(message, sent, demand.prompt_tokens)
+        tokens = lowered_max_tokens(message, sent, self.counted_tokens or demand.prompt_tokens)
         if not tokens:
             return False
-        self._prompt.bound_output(self._resumed_tokens + tokens, only_given=True)
+        self._prompt.bound_output(self._resumed_tokens + max(tokens, least_tokens), only_given=True)
         del self._demand
         return True
 

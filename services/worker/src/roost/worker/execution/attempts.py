@@ -269,12 +269,17 @@ class RequestAttempts:
         return True
 
     def _size_of(self, job: Job) -> AutoSize | None:
-        """Return the size of a job's server. Its context limit is that of whole GPUs, once they have shown to hold less."""
+        """Return the size of a job's server. Its context limit is that of whole GPUs, if they are known to hold less."""
         recipe = self._preparation.recipes[job.replica]
         size, whole_context = recipe.spec.auto_size, recipe.facts.findings.whole_context
-        if size is None or recipe.sizing is None or not whole_context:
+        if size is None or (sizing := recipe.sizing) is None:
             return size
-        return size._replace(context_limit=min(size.context_limit, max(whole_context, recipe.sizing.most_tokens)))
+        if whole_context:
+            tokens = max(whole_context, sizing.most_tokens)
+        else:
+            running = self._host.loaded_spec(job).auto_size or size
+            tokens = sizing.possible_tokens(running.size_bytes, job.lease.residency.stated_tokens)
+        return size._replace(context_limit=min(size.context_limit, tokens))
 
     def _introduce(self, run: AdmittedRequest) -> None:
         """Let the engine's KV cache ask about the request's job."""
@@ -367,6 +372,9 @@ class RequestAttempts:
 
     def _puts_right(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
         """Put the cause of a rejection right if that is possible, and return whether the request is to be sent again."""
+        if run.fit.gives_up_wish(loaded, message):
+            run.is_answered = False
+            return True
         if self._grows_server(run, loaded, message):
             run.is_queued = True
             run.is_answered = False

@@ -23,6 +23,7 @@ from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.hosting.model_host import OTHER_WEIGHTS, ModelHost
 from roost.worker.recipes.file_facts import overwritten
 from roost.worker.recipes.model_recipes import ModelRecipes
+from roost.worker.recipes.runnable import why_limit_too_small
 from roost.worker.timeouts import scaled_timeout
 
 MAX_CHARACTERS_PER_TOKEN: Final = 256  # the longest real tokens are runs of spaces
@@ -165,6 +166,9 @@ class ModelPreparation:
         except ModelLoadFailed as error:
             self._on_preflight_failure(error)
             raise
+        if name in self.recipes and (why := why_limit_too_small(self.recipes[name])):
+            self._on_preflight_failure(refusal := ModelLoadFailed(name, why))
+            raise refusal
 
     def restart_cause(self, replica: Replica) -> Cause | None:
         """Return why a model in memory must restart, given its files as they are now."""

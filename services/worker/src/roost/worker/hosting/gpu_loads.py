@@ -28,7 +28,8 @@ from roost.worker.recipes.gpu_placement import NO_FILE_YET, after_measurement, a
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
-from roost.worker.recipes.servers.findings import names_memory
+from roost.worker.recipes.runnable import stated_limit, why_limit_too_small
+from roost.worker.recipes.servers.findings import lacks_cache, names_memory
 from roost.worker.recipes.servers.sizing import BUFFER_BYTES, ENCODER_BYTES, weights_of
 
 # With these, a server may take far less than the fraction of whole GPUs that it gets.
@@ -191,13 +192,20 @@ class GpuLoads:
         """Handle a model load that ran out of GPU memory: increase the model's memory estimate, and return the exception to raise.
 
         The first failure gives WrongMemoryEstimate, which makes the worker retry the load. A second failure, or a model too large for the
-        GPUs, gives ModelLoadFailed.
+        GPUs or for its own limit, gives ModelLoadFailed.
         """
+        recipe, output = self._recipes[spec.as_replica], self._logs.get(spec.as_replica)
+        setting, errors = stated_limit(recipe.entry), "\n".join([error.why, *(output.of_last_run() if output else ())])
+        if setting and (lacks_cache(errors) or why_limit_too_small(recipe, 1.0)):  # an empty GPU would change nothing
+            self._recipes.set_gpu_history(spec.as_replica, replace(recipe.facts.gpu, started=None))
+            return ModelLoadFailed(spec.name, f"{setting} leaves it too little memory; raise or remove that setting: {error.why}")
         free_bytes, names = self._record_out_of_memory(spec, cards, was_retry=residency.is_retry)
         intended = self._recipes[spec.as_replica].spec
         footprint, space = intended.footprint, self._space
         if residency.is_retry or footprint is None or footprint.gpu_bytes > space.capacity_of(footprint.gpus):
             fix = "raise its `size` or `gpus`, or lower its context length or n_gpu_layers"
+            if stated_fraction(spec)[1]:
+                fix = f"change {setting}, raise its `gpus`, or lower its context length"
             return ModelLoadFailed(spec.name, f"out of memory on {names}, with {format_size(free_bytes)} free; {fix}: {error.why}")
         # The true size is unknown, so evict all it could need. The rest holds no model, and lets the capacity vary while the retry waits.
         capacities = space.capacities if footprint.shares else [space.capacity_of(footprint.gpus)] * footprint.gpus

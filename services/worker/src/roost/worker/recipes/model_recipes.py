@@ -93,6 +93,13 @@ class ModelRecipes:
         """Return the recipe that an entry would get, and change nothing. `file` stands in for one that is not on disk. Blocks."""
         return self._recipe(entry, self._with_files(entry, Facts()) if file is None else Facts(file=file))
 
+    def at_size(self, name: str, cache_tokens: int) -> ModelRecipe:
+        """Return a model's recipe, with this KV cache if the worker sizes its server. Change nothing."""
+        recipe = self[name]
+        if recipe.sizing is None or not cache_tokens:
+            return recipe
+        return recipe_for(recipe.entry, with_auto_size(recipe.facts, recipe.sizing.at(cache_tokens)), self.machine)
+
     def options_of(self, replica: Replica) -> ModelOptions | None:
         """Return the ways in which a model could start now. Return None if it has no choice, or if its file has gone."""
         replica = replica if replica in self._wanted else Replica(replica.model)

@@ -1,16 +1,23 @@
 """Tell the models that this worker could never load, so that listings can leave them out and users hear of them at once."""
 
 from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.sizes import format_size
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.gguf.installed import has_llama_cpp
+from roost.worker.engines.server_flags import stated_fraction
+from roost.worker.model_files.download.hub_models import has_family
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.model_files.store.validation import why_file_unsupported, why_source_unsupported
 from roost.worker.recipes.model_recipes import ModelRecipes
+from roost.worker.recipes.recipe import ModelRecipe
+from roost.worker.recipes.servers.sizing import weights_of
+
+LEAST_WEIGHTS_SHARE: Final = 0.75  # a server may leave a part of its files unused, such as a drafter
 
 
 class StoredDetails(Protocol):
@@ -25,6 +32,25 @@ class StoredDetails(Protocol):
 def why_too_large(budget: MemoryBudget, spec: ModelSpec) -> str:
     """Return the error, with its remedy, of a model that exceeds the worker's memory. Return "" for any other."""
     return "" if spec.base else str(budget.too_large(spec.name, Holding(spec.memory_bytes, spec.footprint)) or "")
+
+
+def stated_limit(entry: ModelSpec) -> str:
+    """Name the setting with which an entry limits the memory of its vLLM or SGLang server, or return ""."""
+    flag, fraction = stated_fraction(entry)
+    if fraction:
+        return f"--{flag.lstrip('-')} {fraction:g}"
+    return "`size`" if entry.size_bytes and has_family(entry) else ""
+
+
+def why_limit_too_small(recipe: ModelRecipe, least_share: float = LEAST_WEIGHTS_SHARE) -> str:
+    """Return the error of a server whose stated limit on its GPUs is below `least_share` of its weights, or ""."""
+    setup, footprint = recipe.spec.gpu_setup, recipe.spec.footprint
+    if setup is None or footprint is None or recipe.facts.model is None or not (setting := stated_limit(recipe.entry)):
+        return ""
+    limit_bytes, weights_bytes = footprint.gpus * setup.reserved_bytes, weights_of(recipe.entry, recipe.facts.model)
+    if not 0 < limit_bytes < least_share * weights_bytes:
+        return ""
+    return f"{setting} gives it {format_size(limit_bytes)}, but its weights take {format_size(weights_bytes)}; raise or remove that setting"
 
 
 def warn_if_too_large(recipes: ModelRecipes, budget: MemoryBudget, name: str) -> None:

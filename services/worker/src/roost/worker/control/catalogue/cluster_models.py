@@ -137,7 +137,9 @@ class ClusterModels:
         self._refusals: dict[str, str] = {}
         self._recipes = runtime.preparation.recipes
         headers = SourceHeaders(lambda entry: self._reader_of(entry.source, is_confined=entry.is_confined))
-        self._fits = ModelFits(self._recipes, runtime.core.cache, headers, cluster.details_of, runtime.host)
+        self._fits = ModelFits(
+            self._recipes, runtime.core.cache, headers, cluster.details_of, runtime.host, sized_tokens=runtime.core.sizer.sized_tokens
+        )
         folder = self._settings.models_dir.expanduser()
         self._removed_files = RemovedFiles(folder, lambda: self._file.catalogue)
         changes.watch(self._confirm)

@@ -9,6 +9,7 @@ from typing import Any, Final
 from roost.cluster import config_entries
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.models.overrides import FOUND, IN_FILE, SET, settings_of
+from roost.cluster.redaction import without_secrets
 from roost.infra.catalogue_file import CatalogueFile
 from roost.infra.gguf.file_types import stated_quantization
 from roost.v1 import admin_pb2
@@ -51,7 +52,8 @@ async def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir:
     for path in ModelPaths(file.catalogue, models_dir).files_of(entry)[:1]:
         description.file = str(path).encode(errors="replace").decode()
     for key, value, origin in settings_of(entry, name, _origin_of(entry, file)):
-        description.settings.add(key=key, value_json=json.dumps(value), origin=origin)
+        (shown,) = json.loads(without_secrets(json.dumps({key: value}))).values()  # the key may name a secret
+        description.settings.add(key=key, value_json=json.dumps(shown), origin=origin)
     if (left_s := runtime.unloads_in_s(entry.base or model)) < math.inf:
         description.unloads_in_s = left_s
     if loaded := runtime.core.cache.replicas(entry.base or model):
@@ -60,15 +62,16 @@ async def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir:
         description.gpu_bytes = observed.gpu_bytes
     description.gpu_problem = runtime.host.devices.problem_of(entry.base or model)
     if has_family(recipe.entry):
-        _add_command(description, recipes.running_of(model) or recipe)
+        planned = recipes.at_size(model, runtime.core.sizer.sized_tokens(model))
+        _add_command(description, recipes.running_of(model) or planned, has_spare_cards=recipes.machine.has_spare_cards)
     if description.file and recipe.facts.file is not None:
         description.architecture = recipe.facts.file.header.architecture[:MAX_ARCHITECTURE]
         description.quantization = await asyncio.to_thread(stated_quantization, Path(description.file))
     return description
 
 
-def _add_command(description: admin_pb2.DescribeModelResponse, recipe: ModelRecipe) -> None:
-    for words, origin in command_parts(recipe):
+def _add_command(description: admin_pb2.DescribeModelResponse, recipe: ModelRecipe, *, has_spare_cards: bool) -> None:
+    for words, origin in command_parts(recipe, has_spare_cards=has_spare_cards):
         description.command.add(words=words.encode(errors="replace").decode(), origin=origin.encode(errors="replace").decode())
     if recipe.facts.model is not None:
         description.reasoning_args.extend(reasoning_args(recipe.facts.model.parsers, recipe.entry.args))

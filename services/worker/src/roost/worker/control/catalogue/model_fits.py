@@ -29,6 +29,7 @@ from roost.worker.recipes.fit import fit_of
 from roost.worker.recipes.memory import estimate_file_memory, most_cache_tokens
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
+from roost.worker.recipes.runnable import why_limit_too_small
 from roost.worker.recipes.servers.sizing import loaded_weights_bytes
 
 _BAD_HEADER: Final = (ArithmeticError, ValueError, OSError, RoostError)  # a source's header may hold any numbers
@@ -44,7 +45,10 @@ class ModelFits:
         headers: SourceHeaders,
         details_of: Callable[[str], Mapping[str, Any]],
         host: ModelHost,
+        *,
+        sized_tokens: Callable[[str], int],
     ) -> None:
+        self._sized_tokens = sized_tokens
         self._recipes = recipes
         self._cache = cache
         self._host = host
@@ -94,6 +98,8 @@ class ModelFits:
             return why
         if entry.gpus and (space := self._recipes.machine.gpus) is not None and entry.gpus > len(space.capacities):
             return f"the entry has gpus = {entry.gpus}, but the worker has {len(space.capacities)}"
+        if why := why_limit_too_small(recipe):
+            return why
         weights_bytes = self._weights_bytes(entry) if file is None else 0
         return str(self._cache.budget.too_large(entry.name, Holding(max(spec.memory_bytes, weights_bytes), spec.footprint)) or "")
 
@@ -114,7 +120,7 @@ class ModelFits:
         return why and f"the model {why}"
 
     def _recipe_of(self, name: str) -> ModelRecipe:
-        recipe = self._recipes[name]
+        recipe = self._recipes.at_size(name, self._sized_tokens(name))
         if not _lacks_file(recipe) or not isinstance(file := self._headers.known(entry := recipe.entry), GgufFile):
             return recipe
         recipe = self._recipes.preview(entry, file)

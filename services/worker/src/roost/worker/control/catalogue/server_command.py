@@ -16,10 +16,12 @@ from roost.worker.engines.server_flags import has_flag, stated_fraction
 from roost.worker.recipes.recipe import ModelRecipe
 from roost.worker.recipes.servers.sizing import memory_flag
 
+_NO_NEED: Final = "the cluster has enough for all its models"
+_NO_SPACE: Final = "its least size leaves too little to share"
 _PUBLIC_FLAGS: Final = ("--gpu-memory-utilization", "--mem-fraction-static", "--context-length", "--tp-size", "--max-running-requests")
 
 
-def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
+def command_parts(recipe: ModelRecipe, *, has_spare_cards: bool) -> Iterator[tuple[str, str]]:
     """Yield each part of a vLLM or SGLang command, and its origin. What is chosen only at a start stays a placeholder."""
     spec = recipe.spec
     gpus = 0 if spec.footprint is None else spec.footprint.gpus
@@ -33,7 +35,7 @@ def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
         "{parallel}": str(spec.max_parallel),
         "{context}": str(spec.context_tokens),
     }
-    origins = _origins(recipe, gpus)
+    origins = _origins(recipe, gpus, _NO_NEED if has_spare_cards else _NO_SPACE)
     for purpose, words in preset_parts(placed).items():
         if words.strip():
             yield " ".join([values.get(word, word) for word in words.split()]), origins.get(purpose, "the preset")
@@ -41,7 +43,7 @@ def command_parts(recipe: ModelRecipe) -> Iterator[tuple[str, str]]:
         yield shlex.join(_public_args(spec)), "`args`, which override the above"
 
 
-def _origins(recipe: ModelRecipe, gpus: int) -> dict[str, str]:
+def _origins(recipe: ModelRecipe, gpus: int, why_whole: str) -> dict[str, str]:
     spec, model = recipe.spec, recipe.facts.model
     if spec.max_parallel < recipe.entry.max_parallel:
         batch = "the batch that its recurrent states allow"
@@ -52,16 +54,16 @@ def _origins(recipe: ModelRecipe, gpus: int) -> dict[str, str]:
     else:
         count = "the GPUs that `args` ask for" if parallel_flags_of(spec.args).gpus else "the GPUs that its weights need"
     return {
-        "defaults": batch if gpus else f"{batch}; {_memory_origin(recipe, 'the whole RAM budget')}",
+        "defaults": batch if gpus else f"{batch}; {_memory_origin(recipe, 'the whole RAM budget', why_whole)}",
         "context": "`limits.context_tokens`",
-        "gpus": f"{count}; {_memory_origin(recipe, 'whole GPUs')}",
+        "gpus": f"{count}; {_memory_origin(recipe, 'whole GPUs', why_whole)}",
         "tools": f"its family, {model.model_type}" if model else "",
         "sleep": "`options.sleep`",
         "adapters": "its adapters",
     }
 
 
-def _memory_origin(recipe: ModelRecipe, whole: str) -> str:
+def _memory_origin(recipe: ModelRecipe, whole: str, why_whole: str) -> str:
     size = recipe.spec.auto_size
     if stated_fraction(recipe.entry)[1]:
         return "the fraction in `args`"
@@ -71,7 +73,7 @@ def _memory_origin(recipe: ModelRecipe, whole: str) -> str:
         return f"{format_size(size.size_bytes)} for its weights and {size.cache_tokens:,} tokens, which grows on demand"
     if size is not None:
         return f"{whole}, since it has failed with less" if recipe.facts.findings.needs_whole else f"{whole}, as its requests need"
-    return f"{whole}, since {_why_unsized(recipe)}"
+    return f"{whole}, since {_why_unsized(recipe) or why_whole}"
 
 
 def _why_unsized(recipe: ModelRecipe) -> str:
@@ -82,7 +84,7 @@ def _why_unsized(recipe: ModelRecipe) -> str:
         return f"`args` have {flag}; set `size` to share"
     if not model.weights_bytes:
         return "the size of its weights is unknown; set `size` to share"
-    return "there is no need to share, or no memory left to share"
+    return ""
 
 
 def _public_args(spec: ModelSpec) -> list[str]:

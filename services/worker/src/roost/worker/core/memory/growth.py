@@ -37,6 +37,7 @@ FULL_SHARE: Final = 0.5  # of a cache; beside less, a server's queue waits for c
 def paged_need(size: AutoSize, prompt_tokens: int, max_tokens: int, *, is_counted: bool = False) -> CacheNeed:
     """Return the cache that holds a whole request, given its estimated or counted prompt and its limit (0: none).
 
+    A limit above the response that any request is sure of is a wish.
     A prompt that looks too long requires none, until the server has counted or rejected it.
     """
     least_tokens, most_tokens = prompt_tokens, prompt_tokens
@@ -45,8 +46,10 @@ def paged_need(size: AutoSize, prompt_tokens: int, max_tokens: int, *, is_counte
     ample = MAX_CONTEXT_TOKENS if prompt_tokens > LONG_PROMPT_TOKENS and least_tokens < size.context_limit else 0
     if prompt_tokens >= size.context_limit:
         return CacheNeed(required=AWAITS_COUNT, ample=ample)
+    if prompt_tokens + max_tokens > size.context_limit:  # no response could reach it
+        max_tokens = min(max_tokens, size.response_tokens)
     # If the low estimate is wrong, the server rejects a request with a limit. It would cut the response to one without.
-    required = least_tokens + max_tokens if max_tokens else prompt_tokens + size.response_tokens
+    required = least_tokens + min(max_tokens, size.response_tokens) if max_tokens else prompt_tokens + size.response_tokens
     likely = most_tokens + (max_tokens or size.response_tokens)
     return CacheNeed(min(required, size.context_limit), min(likely, size.context_limit), ample)
 

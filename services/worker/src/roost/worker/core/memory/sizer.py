@@ -110,6 +110,11 @@ class ModelSizer:
         demand = self._demand_of(replica)
         return 0 if demand is None else demand.tokens(now, self._restart_s(replica.model))
 
+    def sized_tokens(self, model: str) -> int:
+        """Return the paged cache that a model's next load gets if memory is free, or 0 if it has never been resized."""
+        demand = self.demand.get(Replica(model))
+        return 0 if demand is None else demand.sized_tokens
+
     def agent_need(self, replica: Replica, now: float) -> CacheNeed:
         """Return the need of the model's latest agent, or NO_NEED if none has used it lately."""
         demand = self._demand_of(replica)

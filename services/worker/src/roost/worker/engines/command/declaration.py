@@ -23,6 +23,8 @@ from roost.worker.engines.openai.declaration import SERVER_OPTIONS
 
 PORT_IS_READY: Final = "none"  # as `ready_path`: the server is ready once its port accepts connections
 _ADDRESSES: Final = {(key, name) for key in ("command", "options.env") for name in ("port", "socket")}
+_NAME_FLAGS: Final = {"vllm": "--served-model-name", "sglang": "--served-model-name", "llama.cpp": "--alias"}
+_PLAIN_NAME: Final = re.compile(r"\w[\w.,:/-]{0,127}", re.ASCII)
 _PLAIN_VALUE: Final = re.compile(r"\w[\w.,-]{0,63}|-1", re.ASCII)  # no path, flag or placeholder
 _NAMES_PROJECTOR: Final = re.compile(r"--mmproj|-mm|--?hf|LLAMA_ARG_(MMPROJ|HF)")  # a hub repository brings its own
 
@@ -140,10 +142,19 @@ def _lacks_pictures(spec: ModelSpec) -> bool:
 
 
 def _free_argument(spec: ModelSpec) -> str:
-    """Return the first of `args` that is neither a flag which the preset lists as data, nor a plain value of such a flag."""
-    flags, words = preset_of(spec).data_flags.split(), iter(spec.args)
+    """Return the first of `args` that is neither a flag which the preset lists as data, nor a plain value of such a flag.
+
+    Arguments that the server does not get, or that only name the model, are allowed too.
+    """
+    flags, words = preset_of(spec).data_flags.split(), iter(spec.server_args)
+    takes_names = False
     for word in words:
         flag, equals, value = word.partition("=")
+        if takes_names and _PLAIN_NAME.fullmatch(word):
+            continue
+        takes_names = word == "--served-model-name" and spec.preset == "vllm"
+        if flag == _NAME_FLAGS.get(spec.preset) and _PLAIN_NAME.fullmatch(value if equals else next(words, "")):
+            continue
         if word not in flags and not (f"{flag}=" in flags and _PLAIN_VALUE.fullmatch(value if equals else next(words, ""))):
             return word or " "
         if word.endswith("="):

@@ -66,6 +66,12 @@ def names_memory(output: str) -> bool:
     return any(pattern.search(errors) for pattern in (_OUT_OF_MEMORY, _NO_CACHE, _CROWDED))
 
 
+def lacks_cache(output: str) -> bool:
+    """Return whether a server's output says that its own share, whatever else was free, leaves nothing for a KV cache."""
+    errors = _NOTICE.sub("", output)
+    return _NO_CACHE.search(errors) is not None and not _CROWDED.search(errors)
+
+
 def after_failure(findings: ServerFindings, started: ModelSpec, output: str, *, was_crowded: bool = False) -> tuple[ServerFindings, str]:
     """Return the findings after a server has ended with this `output`, and how it starts next. That is "" if nothing can help.
 

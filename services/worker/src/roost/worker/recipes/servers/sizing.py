@@ -33,6 +33,8 @@ CPU_PROCESS_BYTES: Final = 1_300_000_000  # of the process that holds the model,
 CHUNK_TOKENS: Final = ((150_000_000_000, 32_768), (65_000_000_000, 16_384), (0, 4096))
 USUAL_REQUESTS: Final = 16  # that a hybrid model has recurrent states for
 PROMPT_TOKENS: Final = 16_384  # that the least cache holds beside a response
+LEAST_CONTEXTS: Final = 2  # the least cache holds no more whole contexts, unless they are short
+SHORT_CONTEXTS_TOKENS: Final = 8192  # that it holds of those, for up to USUAL_REQUESTS
 RAM_LEAST_TOKENS: Final = 4096  # RAM is scarce, and a CPU is too slow for most longer requests
 SMALL_CARD_TOKENS: Final = 4096  # the least cache that is worth a smaller GPU
 TYPICAL_SHAPE: Final = CacheShape(65_536, 0, 0, 0, kv_heads=8, context_tokens=0)  # of a dense model with 8B parameters
@@ -106,6 +108,15 @@ class ServerSizing:
         """Return the KV cache that a server of this size is expected to have. It is negative if the rest does not fit."""
         return int((self.usable_share * size_bytes - self.fixed_bytes) // self.token_bytes)
 
+    def possible_tokens(self, size_bytes: int, stated_tokens: int) -> int:
+        """Return the most that whole GPUs could hold, even without buffers, given the cache that a server of `size_bytes` states.
+
+        Return MAX_CONTEXT_TOKENS unless that cache bears the estimate out.
+        """
+        doubt_tokens = (self.common.buffer_bytes + self.cache.fixed + self.extra_bytes) // self.token_bytes
+        is_borne_out = size_bytes > 0 and 0 < stated_tokens <= self.tokens_in(size_bytes) + doubt_tokens
+        return self.most_tokens + doubt_tokens if is_borne_out else MAX_CONTEXT_TOKENS
+
     def at(self, tokens: int) -> AutoSize:
         """Return the size for a KV cache of `tokens`, within the limits."""
         tokens = min(max(tokens, self.least_tokens), self.most_tokens)
@@ -155,8 +166,8 @@ def sizing_for(whole: ModelSpec, entry: ModelSpec, facts: Facts, machine: Machin
     reasons = model.parsers.reasoning and not makes_pooling_model(entry.args)
     response_tokens = REASONING_TOKENS if reasons else RESPONSE_TOKENS
     usual_tokens = PROMPT_TOKENS + min(response_tokens, context_limit) if buffer_bytes else RAM_LEAST_TOKENS
-    if model.shape is None:  # its tokens may be far larger than typical ones
-        usual_tokens = min(usual_tokens, USUAL_REQUESTS * context_limit)
+    context = stated_tokens or context_limit
+    usual_tokens = min(usual_tokens, max(LEAST_CONTEXTS * context, min(USUAL_REQUESTS * context, SHORT_CONTEXTS_TOKENS)))
     least_tokens = max(stated_tokens, cache.least_tokens)
     usual_tokens = max(usual_tokens, least_tokens)
 
@@ -236,6 +247,8 @@ def _size_limits(whole: ModelSpec, gpus: int, machine: Machine, buffer_bytes: in
 
 def _cache_bytes(entry: ModelSpec, model: HubModel, gpus: int, card_bytes: int) -> CacheBytes:
     words, shape = _words_of(entry), model.shape or TYPICAL_SHAPE
+    if gpus and entry.preset == "vllm" and "bert" in model.model_type:  # vLLM gives an encoder none; a byte keeps the sizes in order
+        return CacheBytes(1, 0, 0, 0)
     value_bytes = 4 if _FLOAT32.search(words) else 2
     if _SMALL_KV.search(words):
         value_bytes = 1
