@@ -34,6 +34,7 @@ from roost.cli.doctor.findings import (
 )
 from roost.cli.doctor.monitoring import check_grafana
 from roost.cli.doctor.probes import check_reachability, fetch_fingerprints, fetch_versions
+from roost.cli.output.tables import residents_text
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
 from roost.cluster.memory.pools import HOST, MemoryPool
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
@@ -378,3 +379,10 @@ def test_an_overdue_load_is_reported_and_so_is_a_request_that_holds_up_others(st
     snapshot = worker()
     snapshot = replace(snapshot, state=replace(snapshot.state, models={"gemma": status}))
     assert_problems(check_state(cluster_of(snapshot), NOW), expected)
+
+
+@pytest.mark.parametrize("overdue_s", [0.0, 40.0])
+def test_the_state_marks_a_silent_replica(overdue_s):
+    snapshot, status = worker(), ModelStatus("gemma", ModelPhase.READY, GB, in_flight=4, overdue_s=overdue_s)
+    snapshot = replace(snapshot, state=replace(snapshot.state, models={"gemma": status}))
+    assert ("overdue" in residents_text(snapshot)) == bool(overdue_s)

@@ -2,6 +2,7 @@
 
 import datetime as dt
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
@@ -14,6 +15,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.toml_entries import listed_names
 from roost.cluster.names import printable
+from roost.cluster.redaction import without_secrets
 from roost.infra.config.codec import entry_json
 
 Assignments = Annotated[
@@ -53,7 +55,8 @@ def _hub_spellings(aliases: Sequence[str]) -> list[str]:
 def show_written(result: WriteResult, lines: Iterable[str], *, as_json: bool) -> None:
     """Print the result of a write, and its warnings on stderr."""
     if as_json:
-        print_json({**entry_json(result.entry), "warnings": list(result.warnings), **({"secret": result.secret} if result.secret else {})})
+        entry = replace(result.entry, settings_json=without_secrets(result.entry.settings_json))
+        print_json({**entry_json(entry), "warnings": list(result.warnings), **({"secret": result.secret} if result.secret else {})})
     else:
         print(printable("\n".join(lines)))
     show_warnings(result.warnings)
