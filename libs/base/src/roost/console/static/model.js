@@ -66,7 +66,7 @@ function drawSettings(entry) {
   $("settings-form").hidden = $("discard").hidden = !isEditable;
   $("settings-fixed").hidden = isEditable;
   $("settings-text").hidden = !Object.keys(entry.settings).length;
-  $("settings-text").textContent = JSON.stringify(entry.settings, null, 2);
+  $("settings-text").textContent = JSON.stringify(entry.shown_settings ?? entry.settings, null, 2);
   if (!isEditable || entry.revision === shown.revision || $("settings-form").isEdited) return;
   shown.revision = entry.revision;
   editIn("settings-form", entry, (saved) => {

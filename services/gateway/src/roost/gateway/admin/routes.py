@@ -10,9 +10,10 @@ from google.protobuf.json_format import MessageToDict
 
 from roost.client import RoostClient
 from roost.client.admin import AdminClient
-from roost.cluster.config_entries import KEY, KINDS, MODEL
+from roost.cluster.config_entries import KEY, KINDS, MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField, NotAllowed, RoostError
 from roost.cluster.models.replica_bounds import MAX_COPIES
+from roost.cluster.redaction import without_secrets
 from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.console.admin_relay import AdminCall, AdminReply
 from roost.gateway.admin.bodies import Json, body_of, flag_of, limit_of, text_of
@@ -105,7 +106,7 @@ class AdminRoutes:
             ((await admin.get(kind, name),), 1) if name else await admin.search(kind, text_of(call.query, "contains", ""), limit)
         )
         if kind != KEY:
-            return list(map(entry_json, entries)), total
+            return list(map(_with_shown_settings, entries)), total
         records = self._client.records
         used, last = await asyncio.gather(records.quotas_used(entries, time.time()), records.last_use(entries))
         return [{**entry_json(key), "used": used.get(key.name, {}), "last_used_at": last.get(key.name)} for key in entries], total
@@ -142,3 +143,9 @@ def _revision(value: object) -> int:
     if type(value) is not int or not 0 <= value < 2**63:
         raise InvalidField("revision", f"must be the entry's revision as it was read, or 0 (got {value!r:.80})")
     return value
+
+
+def _with_shown_settings(entry: ConfigEntry) -> Json:
+    """Return an entry. If it has secrets, add a copy of its settings for a screen; an edit needs the real ones."""
+    shown = without_secrets(entry.settings_json)
+    return entry_json(entry) | ({} if shown == entry.settings_json else {"shown_settings": json.loads(shown)})
