@@ -23,11 +23,11 @@ def rush(models, per_s, tenant=None, until_s=165.0):
     return [Ask(at_s, rng.randrange(models), service_s=rng.uniform(3.0, 5.0), tenant=tenant) for at_s in times_s]
 
 
-def play(asks, workers, gpus, plane):
+def play(asks, workers, gpus, plane, load_s=LOAD_S):
     """Give each GPU memory for one model, which has 2 slots. Return the waits by model, and the number of loads."""
     count = 1 + max(ask.model for ask in asks)
     models = [ModelSpec(f"m{at}", "simulated", "published", 60 * GB, max_parallel=2, gpus=1) for at in range(count)]
-    hardware = {"workers": workers, "gpus": gpus, "gpu_bytes": 80 * GB, "slots": 2 * gpus, "load": LOAD_S, "warm": False}
+    hardware = {"workers": workers, "gpus": gpus, "gpu_bytes": 80 * GB, "slots": 2 * gpus, "load": load_s, "warm": False}
     trace = sorted(asks, key=lambda ask: ask.at_s)
     run = Simulation(models=models, trace=trace, service="trace", may_queue=True, plane=plane, **hardware).run()
     log = run.ledger
@@ -53,6 +53,13 @@ def test_a_busy_model_keeps_its_last_replica_from_several_newcomers(plane):
     waits, _ = play([*rush(1, 0.7, until_s=120.0), *newcomers], 2, 1, plane)
     assert min(waits[1] + waits[2]) < LOAD_S + DRAIN_S
     assert max(waits[0][-14:]) < LOAD_S
+
+
+def test_rarely_used_models_that_just_fit_do_not_keep_a_busy_one_from_the_replica_that_it_needs():
+    rare = [Ask(at_s + model, model, service_s=1.0) for model in (1, 2, 3) for at_s in range(0, 120, 20)]
+    busy = [ask for ask in rush(1, 0.8, until_s=120.0) if ask.at_s >= 10.0]
+    waits, _ = play([*busy, *rare], 4, 1, "central", load_s=1.0)
+    assert max(map(max, waits)) < 20.0  # the busy model's wait grows to 47 s on one replica
 
 
 def test_the_spare_replica_returns_once_the_newcomer_is_no_longer_used():

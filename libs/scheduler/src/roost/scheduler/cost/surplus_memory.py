@@ -98,6 +98,7 @@ class _Census(NamedTuple):
     replicas: int
     spares: int
     left_bytes: float  # if each model in use had one replica; negative if they do not all fit
+    is_backed_up: bool  # some model's queue takes much longer than a load
     tenants_of: dict[str, list[Tenant]]
     held_bytes: dict[str, float]  # by tenant name
 
@@ -108,6 +109,7 @@ class MemoryClaims:
     - A model's first replica comes before another model's spare one. It displaces the spare, and no spare displaces it while it is in use.
     - That holds while there are enough replicas and enough bytes for each model in use to have one. Otherwise the models take turns in any
       case, and would leave a busy one a single replica. Spares then keep up to `spare_replica_share` of all, and prices decide the rest.
+      They may also grow to that share while a queue takes much longer than a load, or first replicas that fill the memory would starve it.
     - A tenant's first replica displaces the models of a tenant that holds more memory for its weight, and not those of one that holds less.
     """
 
@@ -116,7 +118,7 @@ class MemoryClaims:
         self._fleet = fleet
         self._eviction = eviction
         self._used_at: dict[tuple[str, Tenant], float] = {}
-        self._cached = _Census(-math.inf, frozenset(), 0, 0, 0, {}, {})
+        self._cached = _Census(-math.inf, frozenset(), 0, 0, 0, False, {}, {})
 
     def record_use(self, model: str, tenant: Tenant) -> None:
         """Note that a tenant's request for the model was placed."""
@@ -170,7 +172,17 @@ class MemoryClaims:
         """
         added = [] if model in census.in_use else [self._size_of(model)]
         do_all_fit = len(census.in_use) + len(added) <= census.replicas and sum(added) <= census.left_bytes
-        return do_all_fit or spares > self._tuning.spare_replica_share * census.replicas
+        share = self._tuning.spare_replica_share * census.replicas
+        return spares > share or (do_all_fit and (spares >= share or not census.is_backed_up))
+
+    def _is_backed_up(self, model: str) -> bool:
+        """Return whether the model's ready replicas need more than `in_use_loads` load times for its queued requests."""
+        estimates, holders = self._eviction.estimates, list(self._fleet.ready_on(model).values())
+        queued = self._eviction.demand.queued(model) + sum([each.state.models[model].queued for each in holders])
+        if not (holders and queued):
+            return False
+        slots, service_s = sum([each.slots_for(model) for each in holders]), estimates.model_service_s(holders[0], model)
+        return queued > slots and queued * service_s > slots * self._tuning.in_use_loads * estimates.disk_load_s(holders[0], model)
 
     def _size_of(self, model: str) -> int:
         return min([self._eviction.estimates.size_bytes(group.members[0], model) for group in self._fleet.groups_for(model)], default=0)
@@ -287,4 +299,5 @@ class MemoryClaims:
         competing = frozenset([model for model in in_use if fleet.groups_for(model) and not fleet.is_external(model)])
         capacity_bytes = sum([(each.state.memory_capacity_bytes or math.inf) - each.unusable_bytes for each in fleet.candidates()])
         left_bytes = capacity_bytes - sum([self._size_of(model) for model in competing])
-        return _Census(now, competing, replicas, replicas - len(model_bytes), left_bytes, tenants_of, held_bytes)
+        is_backed_up = any(self._is_backed_up(model) for model in competing)
+        return _Census(now, competing, replicas, replicas - len(model_bytes), left_bytes, is_backed_up, tenants_of, held_bytes)
