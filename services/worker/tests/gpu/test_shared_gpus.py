@@ -10,6 +10,10 @@ from server_worker import complete, eventually, ready, stand_in
 from stand_in_gpus import MB
 
 from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.replica import Replica
+from roost.worker.core import time_estimates
+from roost.worker.core.cache.residency import Residency
+from roost.worker.hosting import model_host
 
 pytestmark = pytest.mark.slow
 GB = 1000 * MB
@@ -63,6 +67,35 @@ async def test_an_overdue_start_lets_a_neighbour_load_and_neither_size_changes(t
         await overdue
         assert neighbour in holders(gpus)[0]
         assert gpus.used(0) == 70 * MB
+
+
+async def test_a_hung_start_ends_only_for_a_load_that_needs_its_memory(tmp_path, server_gpus, monkeypatch):
+    gpus = server_gpus(CARD)
+    monkeypatch.setattr(model_host, "HANG_CHECK_S", 0.02)
+    monkeypatch.setattr(time_estimates, "MIN_BUSY_HUNG_S", 0.0)
+    others = preset("small", tmp_path, "vllm", 'size = "20MB"') + preset("large", tmp_path, "vllm", 'size = "60MB"')
+    async with gpu_worker(tmp_path, gated("a", tmp_path, "50MB") + others) as running:
+        monkeypatch.setattr(running.runtime.core.expected, "overdue_start_s", lambda residency: 0.1 if residency.model == "a" else 600.0)
+        hung = asyncio.create_task(complete(running, "a"))
+        await eventually(lambda: gpus.used(0))
+        await complete(running, "small")
+        assert not hung.done()
+        await complete(running, "large")
+        with pytest.raises(ModelLoadFailed, match="hang"):
+            await hung
+        assert "large" in ready(running)
+
+
+async def test_a_slow_start_is_given_time_while_it_works_and_more_after_each_failure(tmp_path, server_gpus, monkeypatch):
+    server_gpus(CARD)
+    async with gpu_worker(tmp_path, gated("a", tmp_path)) as running:
+        expected, start = running.runtime.core.expected, Residency(1, Replica("a"), MB)
+        monkeypatch.setattr(expected, "start_s", lambda residency: 50.0)
+        assert not expected.is_hung(start, 600.0, idle_s=0.0, strikes=0)
+        assert not expected.is_hung(start, 100.0, idle_s=100.0, strikes=0)
+        assert expected.is_hung(start, 200.0, idle_s=100.0, strikes=0)
+        assert expected.is_hung(start, 1000.0, idle_s=0.0, strikes=0)
+        assert not expected.is_hung(start, 1000.0, idle_s=100.0, strikes=1)
 
 
 async def test_the_wait_for_a_gpu_is_neither_load_time_nor_limited_by_the_load_timeout(tmp_path, server_gpus, monkeypatch):

@@ -317,6 +317,7 @@ class WorkerModels:
             on_context=self._set_server_context,
             on_memory=self._measured,
             on_download=lambda spec, seconds: self.runtime.host.discount_download(spec.as_replica, seconds),
+            on_idle_start=lambda spec, seconds: self.runtime.host.set_idle_start(spec.as_replica, seconds),
             allowed_bytes=lambda spec: (self._recipes.running.get(spec.as_replica) or self._recipes[spec.name]).allowed_bytes,
             weights_bytes=lambda spec: self._load_times.weights_bytes(spec),  # noqa: PLW0108 - it is built from the engines
             weight_files=lambda spec: self._fetcher.weight_files(spec),  # noqa: PLW0108 - likewise

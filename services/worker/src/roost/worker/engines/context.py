@@ -64,6 +64,7 @@ class EngineContext:
     - `logs`: takes the output of child processes, for `roost logs`.
     - `on_context`, `on_memory`: report a model's context length and memory use, once its server shows them.
     - `on_download`: reports seconds that are not part of a starting server's load time, such as those of a download.
+    - `on_idle_start`: reports for how many seconds a starting server has shown no sign of work.
     - `allowed_bytes`: returns the RAM that a model's server may take: its configured `size`, or else the worker's budget.
     - `weights_bytes`: returns the size of a model's weights on disk, else its configured `size`, else 0.
     - `weight_files`: returns a model's weight files, if they are known. It blocks, and may be called from a thread.
@@ -86,6 +87,7 @@ class EngineContext:
     on_memory: Callable[[ModelSpec, MemoryUse], None] = lambda _spec, _use: None
     allowed_bytes: Callable[[ModelSpec], int] = lambda spec: spec.size_bytes
     on_download: Callable[[ModelSpec, float], None] = lambda _spec, _seconds: None
+    on_idle_start: Callable[[ModelSpec, float], None] = lambda _spec, _seconds: None
     weights_bytes: Callable[[ModelSpec], int] = lambda spec: spec.size_bytes
     weight_files: Callable[[ModelSpec], Sequence[Path]] = lambda _spec: ()
     uses_spare: bool = False

@@ -1,6 +1,7 @@
 """Load and unload models as the worker's state machine (`WorkerCore`) directs, with one asyncio task for each model's lifetime."""
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -49,6 +50,7 @@ CLOSE_TIMEOUT_S = MAX_UNLOAD_SAVE_S + 10.0  # killing a child process takes mill
 UNLOAD_RETRY_S = 10.0
 FILE_CHECK_S = 0.5
 SILENCE_CHECK_S = 0.25
+HANG_CHECK_S = 5.0
 OTHER_WEIGHTS = Cause("changed", "its name now stands for other weights")
 
 log = get_logger()
@@ -134,6 +136,8 @@ class ModelHost:
         self._load_timeout_s = load_timeout_s
         self._hosted: dict[int, _HostedModel] = {}
         self._loading: dict[Residency, asyncio.Timeout] = {}
+        self._idle_starts: dict[Replica, float] = {}  # for how many seconds each starting server has shown no sign of work
+        self._strikes: Counter[str] = Counter()  # by model: its starts that were given up as hung, since the last punctual one
         self._fallen_back: set[Replica] = set()  # the models whose latest load was on the CPU, because the GPUs were lost
         self._disturbed: set[Replica] = set()  # those whose start is being repeated, because it shared its turn
         self._failed_files: dict[str, Versions] = {}  # by model: those of its last load, if that failed beside a serving replica
@@ -254,6 +258,10 @@ class ModelHost:
             if residency.replica == replica and not timeout.expired():
                 residency.load_started_at += seconds
                 timeout.reschedule((timeout.when() or 0.0) + seconds)
+
+    def set_idle_start(self, replica: Replica, seconds: float) -> None:
+        """Record for how long a starting server has shown no sign of work."""
+        self._idle_starts[replica] = seconds
 
     def set_pools(self, pools: tuple[MemoryPool, ...]) -> None:
         """Pass newly measured host RAM and GPU memory capacities to the recipes and the model cache."""
@@ -386,6 +394,7 @@ class ModelHost:
         if engine is None:
             raise ModelLoadFailed(spec.name, f"this worker has no engine named {spec.engine}")
         first_line = self.corrections.lines_so_far(residency)
+        watching = asyncio.create_task(self._end_if_hung(residency), name=f"start of {residency.replica}")
         try:
             async with asyncio.timeout(self._load_timeout_s) as self._loading[residency]:
                 load = partial(self._load_within_limits, engine, residency, recipe)
@@ -401,14 +410,34 @@ class ModelHost:
             raise
         except TimeoutError:
             why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(residency.replica)
+            why = watching.result() if watching.done() else why
             raise ModelLoadFailed(spec.name, why if output is None else output.with_last_lines(why)) from None
         finally:
+            watching.cancel()
             del self._loading[residency]
+            self._idle_starts.pop(residency.replica, None)
+        if not self._core.expected.remaining_start(residency, self._clock()).is_overdue:
+            del self._strikes[residency.model]
         elapsed_s = self._clock() - started
         self._metrics.load_ended(residency.model, is_ok=True, seconds=elapsed_s)
         sizes = {"slots": spec.max_parallel, "cache_tokens": _cache_tokens(spec)} if residency.option is not None else {}
         log.info("model_loaded", **log_fields(residency.replica), elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
         return model
+
+    async def _end_if_hung(self, residency: Residency) -> str:
+        """Wait until a load seems to hang and another one needs its memory. Then let it time out, and return why."""
+        expected, waiting = self._core.expected, None
+        while waiting is None or self._loading[residency].expired():
+            await asyncio.sleep(HANG_CHECK_S)
+            now, idle_s = self._clock(), self._idle_starts.get(residency.replica, 0.0)
+            if expected.is_hung(residency, now, idle_s=idle_s, strikes=self._strikes[residency.model]):
+                overdue = [each for each in self._loading if expected.remaining_start(each, now).is_overdue]
+                waiting = self._core.cache.held_up_by(residency, overdue, now)
+        self._strikes[residency.model] += 1
+        self._loading[residency].reschedule(0.0)
+        return (
+            f"its start seemed to hang, and was ended after {now - residency.load_started_at:.0f} s because another model needs its memory"
+        )
 
     async def _load_within_limits(self, engine: Engine, residency: Residency, recipe: ModelRecipe, spec: ModelSpec) -> LoadedModel:
         """Load a model, unless its engine reports sizes that the free memory cannot hold. Raises SizesExceedLimits then."""

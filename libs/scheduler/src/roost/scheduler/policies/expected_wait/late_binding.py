@@ -220,5 +220,9 @@ def _may_join_long_queue(candidate: Candidate, model: str, cost: Cost) -> bool:
 
 
 def _has_loads(candidate: Candidate) -> bool:
-    """Return whether the worker is loading a model, or has just been assigned one to load."""
-    return bool(candidate.loading_into_memory() or candidate.unreported_loads())
+    """Return whether the worker is loading a model, or has just been assigned one to load.
+
+    An overdue start does not count: it may hang, and the worker ends it only for a load that it knows of.
+    """
+    loads = candidate.loading_into_memory()
+    return any(not (each.overdue_s and each.size_bytes) for each in loads) or bool(candidate.unreported_loads())

@@ -172,6 +172,22 @@ class Evictor:
         since = residency.running_since
         return since <= residency.wanted_since + LATE_BLOCK_S and now - since > self._overdue_after_s(residency.replica)
 
+    def held_up_by(self, start: Residency, overdue: Sequence[Residency], now: float) -> Residency | None:
+        """Return a load that a caller waits for, and that needs the memory or port of `start`, one of the `overdue` loads."""
+        resident = self._table.resident
+        moving = [each for each in resident.values() if each.is_draining or each.stage in (Stage.LOADING, Stage.CLOSING)]
+        soon_free = [each for each in moving if each not in overdue and not each.is_fixed]
+        others = [each for each in overdue if not each.is_fixed] + self._victims(now)
+        candidates = [each for each in dict.fromkeys([start, *others]) if each not in soon_free]
+        for load in [] if start.is_fixed else self._table.waiting.values():
+            if load.replica == start.replica or not any(lease.is_use for lease in load.leases):
+                continue
+            if start is self._table.port_holder(load.replica) or start in load.displaced_siblings:
+                return load
+            if start in self._budget.victims(needs_of(load, resident.get(load.replica)), soon_free, candidates, self._budget.share):
+                return load
+        return None
+
     def forced_out(self, wanted: Holding, head: Residency, now: float) -> list[Replica]:
         """Return the models that the worker's own limits would evict for the load `head`, whatever other workers hold."""
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]

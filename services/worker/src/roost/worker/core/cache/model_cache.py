@@ -236,6 +236,10 @@ class ModelCache:
         """Return whether background work must leave the model in memory."""
         return self._evictor.is_protected(residency, now)
 
+    def held_up_by(self, start: Residency, overdue: list[Residency], now: float) -> Residency | None:
+        """Return a load that a caller waits for, and that needs the memory or port of `start`, one of the `overdue` loads."""
+        return self._evictor.held_up_by(start, overdue, now)
+
     def eviction_ranks(self, now: float) -> dict[Replica, int]:
         """Return each replica's place in the eviction policy's order, from 1. Return nothing for LRU, where `last_use` says that."""
         if self._is_lru:

@@ -22,13 +22,14 @@ from roost.worker.engines.command.command_line import CommandLine, template_of
 from roost.worker.engines.command.crash_backoff import settings_of
 from roost.worker.engines.command.launch import Launch, launch_of, placeholder_values
 from roost.worker.engines.command.server_process import ServerProcess
-from roost.worker.engines.command.startup import unless_stalled, wait_ready, watch_downloads
+from roost.worker.engines.command.startup import unless_stalled, wait_ready, watch_downloads, watch_work
 from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of
 from roost.worker.engines.command.vllm.cache_server import CONNECTOR_FLAG, NO_USAGE_REPORTS
 from roost.worker.engines.command.vllm.cache_servers import CacheServers
 from roost.worker.engines.command.vllm.spare_child import KEY
 from roost.worker.engines.command.vllm.spares import Spares, without_key
 from roost.worker.engines.context import EngineContext
+from roost.worker.engines.logs import ModelLog
 from roost.worker.engines.upstream.server import Server
 from roost.worker.tasks import task_scope
 
@@ -186,7 +187,7 @@ class ServerStarter:
         try:
             if spare is not None:
                 await spare.serve((*arguments, *connector), launch.environment[KEY], output)
-            why = await self._wait_ready(request, ready, clock)
+            why = await self._wait_ready(request, ready, clock, output)
             if connector and not why:  # the server may have downloaded other weights meanwhile
                 ready = replace(ready, cache_scope=scope if scope == await self._scope(spec) else secrets.token_hex())
         except BaseException:
@@ -209,15 +210,18 @@ class ServerStarter:
                 log.info("lmcache_skipped", model=spec.name, why=str(unfit))
             return ""
 
-    async def _wait_ready(self, request: ServerStartRequest, server: ReadyServer, clock: _AttemptClock) -> str:
+    async def _wait_ready(self, request: ServerStartRequest, server: ReadyServer, clock: _AttemptClock, output: ModelLog) -> str:
         """Return why the server has not become ready, or "". One with speedups gives up early enough for a start without them."""
         timeout_s = float(request.spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
         limit_s = self._context.trial_timeout_s(request.spec)
         async with task_scope() as tasks:
-            watching = tasks.create_task(watch_downloads(server.process, clock.discount))
+            watching = [tasks.create_task(watch_downloads(server.process, clock.discount))]
+            if not request.spec.stop_command:  # a container's processes cannot be seen
+                watching.append(tasks.create_task(watch_work(server.process, output, partial(self._context.on_idle_start, request.spec))))
             probing = wait_ready(server.process, request.client, request.server, request.line.ready_path, timeout_s)
             why = await (unless_stalled(server.process, probing, lambda: clock.elapsed_s > limit_s) if server.speedups else probing)
-            watching.cancel()
+            for task in watching:
+                task.cancel()
         return why
 
     async def close(self) -> None:

@@ -11,6 +11,7 @@ from roost.infra.http.client import HttpClient, parse_url
 from roost.worker.engines.command.declaration import PORT_IS_READY
 from roost.worker.engines.command.freeze_check import BUSY_DISK_BYTES_S
 from roost.worker.engines.command.server_process import ProcessUse, ServerProcess
+from roost.worker.engines.logs import ModelLog
 from roost.worker.engines.upstream.server import Server
 from roost.worker.tasks import task_scope
 from roost.worker.timeouts import cpu_slowdown
@@ -54,13 +55,29 @@ async def unless_stalled(process: ServerProcess, step: Coroutine[None, None, str
         while not (await asyncio.wait({running}, timeout=STALL_S / STALL_SAMPLES))[0]:
             use = await asyncio.to_thread(process.measure)
             idle_s += STALL_S / STALL_SAMPLES / cpu_slowdown()
-            has_worked = abs(use.cpu_s - before.cpu_s) >= PROGRESS_CPU_S or abs(use.disk_bytes - before.disk_bytes) >= BUSY_DISK_BYTES_S
-            if has_worked and not use.has_stopped_process:  # the others may spin while they wait for the stopped one
+            if _has_worked(before, use):
                 idle_s, before = 0.0, use
             if not running.done() and (idle_s >= STALL_S or is_overdue()):  # a deadlock may keep a core busy
                 running.cancel()
                 return f"it has made no progress for {STALL_S:g} s" if idle_s >= STALL_S else "it has taken far too long"
     return running.result()
+
+
+async def watch_work(process: ServerProcess, output: ModelLog, on_idle: Callable[[float], None]) -> None:
+    """Until cancelled, pass `on_idle` the seconds for which a starting server has used no CPU or disk, and has written no line."""
+    idle_s, before, lines = 0.0, ProcessUse(0, 0.0), output.count
+    on_idle(idle_s)
+    while True:
+        await asyncio.sleep(STALL_S)
+        use = await asyncio.to_thread(process.measure)
+        idle_s = 0.0 if _has_worked(before, use) or output.count > lines else idle_s + STALL_S / cpu_slowdown()
+        before, lines = use, output.count
+        on_idle(idle_s)
+
+
+def _has_worked(before: ProcessUse, use: ProcessUse) -> bool:
+    is_busy = abs(use.cpu_s - before.cpu_s) >= PROGRESS_CPU_S or abs(use.disk_bytes - before.disk_bytes) >= BUSY_DISK_BYTES_S
+    return is_busy and not use.has_stopped_process  # the others may spin while they wait for the stopped one
 
 
 async def watch_downloads(process: ServerProcess, on_download: Callable[[float], None]) -> None:
