@@ -16,11 +16,11 @@ SIZE = AutoSize(0, 1, 0, 1, context_limit=60_000, reachable_tokens=60_000, respo
 
 
 class PagedWorld(MemoryWorld):
-    """Six models of 10,000 on one card. A token really costs `true_cost`, and the sizes assume `cost`."""
+    """By default, six models of 10,000 on one card. A token really costs `true_cost`, and the sizes assume `cost`."""
 
-    def __init__(self, card=50_000, true_cost=1):
+    def __init__(self, card=50_000, true_cost=1, weights=None):
         self.cost, self.true_cost = 1, true_cost
-        super().__init__(dict.fromkeys("abcdef", 10_000), ram=100_000, card=card)
+        super().__init__(weights or dict.fromkeys("abcdef", 10_000), ram=100_000, card=card)
 
     def option(self, name, tokens):
         size = self.weights[name] + self.cost * tokens
@@ -138,3 +138,24 @@ def test_a_generous_output_limit_evicts_and_restarts_nobody(max_tokens):
     world.keep_using("abc")
     world.ask("a", 5, max_tokens)
     assert (world.starts(), world.core.lifecycle.evictions) == ("abc", 0)
+
+
+@pytest.mark.parametrize(("prompt", "max_tokens"), [(13_000, 10), (100, 20_000)], ids=["long prompts", "generous limits"])
+@pytest.mark.parametrize("order", ["abc", "acb"])
+def test_models_that_fit_together_at_their_needs_stop_swapping_after_one_round(order, prompt, max_tokens):
+    weights = {"a": 60_000, "b": 20_000, "c": 60_000}
+    world = PagedWorld(card=205_000, weights=weights)
+    world.weights |= {"a": 122_000, "c": 122_000}  # a wrong estimate, which their starts correct
+    for name in "abc":
+        world.ask(name, 100)
+    world.weights = weights
+    for name in order:
+        world.ask(name, prompt, max_tokens)
+    for name in order:
+        world.ask(name, prompt, max_tokens)
+    starts = world.starts()
+    assert world.core.lifecycle.evictions <= 3  # one of them before the correction
+    for name in 3 * order:
+        world.ask(name, prompt, max_tokens)
+        assert world.ask(name, prompt).result == "ok"
+    assert (world.starts(), [name for name in "abc" if world.running(name)]) == (starts, ["a", "b", "c"])

@@ -1,11 +1,12 @@
 """The one function that decides with which KV cache and on which device a model loads or restarts, and who makes space for it."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.replica import Replica
-from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions, RunOption
+from roost.worker.core.memory.options import DENSE_FACTOR, CacheNeed, CacheSizes, ModelOptions, RunOption
 
 GPU_TOKENS: Final = 4096  # a cache up to this size may push weights off the GPUs, as in llama.cpp's fitting
 OFFLOAD_GROWTH: Final = 1.5  # a cache that pushes weights to RAM gets this multiple of its need, or each turn would restart the model
@@ -34,6 +35,17 @@ class SurplusCache(NamedTuple):
     smaller: RunOption
 
 
+class Returning(NamedTuple):
+    """The unloaded models that were used lately, with their `least` memory and what their requests have `needed`.
+
+    `surpluses` are the loaded models that hold more than they have needed, and would not take it again.
+    """
+
+    least: Sequence[Holding]
+    needed: Sequence[Holding]
+    surpluses: Sequence[SurplusCache]
+
+
 class MemoryView(NamedTuple):
     """A worker's memory, without that of the claiming model.
 
@@ -44,7 +56,7 @@ class MemoryView(NamedTuple):
     - `beside_rival`: for an encoder, what is free beside the larger model that needs the GPUs next. None if there is no such model.
     - `has_others`: other models are loaded, or wait to be.
     - `last_surpluses`: like `surpluses`, but with the space that their agents' next tool call needs.
-    - `returning`: the least memory of the unloaded models that were used lately.
+    - `returning`: the models that a paged cache leaves space for, or None.
     - `idle`: the models that nobody has used for a while, least recently used first. `without_idle` is what is free once they have gone.
     """
 
@@ -55,7 +67,7 @@ class MemoryView(NamedTuple):
     beside_rival: FreeMemory | None = None
     has_others: bool = False
     last_surpluses: Sequence[SurplusCache] = ()
-    returning: Sequence[Holding] = ()
+    returning: Returning | None = None
     idle: Sequence[Replica] = ()
     without_idle: FreeMemory | None = None
 
@@ -80,12 +92,14 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
     4. Models are evicted for what is required. If even that cannot fit, the model gets its least cache.
 
     Only a required cache may slow the model down, by pushing weights to RAM, taking a further GPU or costing a slot.
+    In every step, a paged cache leaves space for the models that were used lately.
     """
     need = claim.need
     sizes = sizes_for(claim, memory)
     required = sizes.covering(need.required)
     if not memory.reclaimable.has_space_for(required.holding):
         required = sizes.covering(0)
+    sizes = replace(sizes, most=_most_beside(memory.returning, memory.free, sizes, need))
     is_fast = _speed_test(sizes, required)
     likely = sizes.largest(required, need.likely, is_fast)
     ample_tokens = need.ample
@@ -96,7 +110,7 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         return sizes.largest(low, up_to, lambda option: free.has_space_for(option.holding) and is_fast(option))
 
     if memory.free.has_space_for(likely.holding):
-        free = _beside(memory.free, memory.returning, likely)[0]  # or they would evict it, and it them
+        free = memory.free
         if likely.tokens == sizes.least:  # short requests take nothing that would keep the whole catalogue from fitting
             left, companions = _beside(memory.free, memory.unloaded, likely)
             free = left if companions == len(memory.unloaded) else free
@@ -118,6 +132,21 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
             free = _after_shrinking(memory.free, shrunk)
             return MemoryChoice(largest_in(free, wanted, max(likely.tokens, ample_tokens)), shrunk)
     return MemoryChoice(required, evicts=True)
+
+
+def _most_beside(returning: Returning | None, free: FreeMemory, sizes: CacheSizes, need: CacheNeed) -> int:
+    """Return the largest cache that keeps no returning model out, or they would evict it, and it them.
+
+    If one could return only once others have given up their surplus, that is the need alone: a dense prompt, but no generous output limit.
+    """
+    if returning is None:
+        return sizes.most
+    likely_tokens = need.likely if need.is_earned else min(need.likely, round(DENSE_FACTOR**2 * need.required))
+    needed = sizes.covering(max(need.required, likely_tokens))
+    left, companions = _beside(free, returning.needed, needed)
+    if companions < _beside(_after_shrinking(free, returning.surpluses), returning.least, sizes.covering(need.required))[1]:
+        return needed.tokens
+    return sizes.largest(needed, sizes.most, lambda option: left.has_space_for(option.holding)).tokens if companions else sizes.most
 
 
 def _in_place_of_idle(

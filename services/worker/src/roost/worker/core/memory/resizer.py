@@ -222,9 +222,12 @@ class ModelResizer:
             self._sizer.encoders.record(job.model, seconds, tokens, is_on_cpu=residency.option.is_on_cpu)
         elif residency.footprint is not None and residency.footprint.gpus:
             self._sizer.encoders.record_other(job.model)
-        if options is None or job.is_background:
+        if job.is_background:
             return
         demand = self._sizer.demand[job.replica]
+        if options is None:  # its size is fixed, so only the time of its use matters
+            demand.record(1, now)
+            return
         demand.record(min(tokens, residency.cache_tokens), now)
         if job.lease.need.spare:
             demand.record_agent(job.lease.need, now - (job.granted_at or now), now)

@@ -15,7 +15,7 @@ from roost.cluster.replica import ModelOrReplica, Replica
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.cache.sleep import needs_of
 from roost.worker.core.cache.table import ResidencyTable
-from roost.worker.core.memory.choice import Claim, MemoryChoice, MemoryView, SurplusCache, choose, sizes_for
+from roost.worker.core.memory.choice import Claim, MemoryChoice, MemoryView, Returning, SurplusCache, choose, sizes_for
 from roost.worker.core.memory.demand import NEXT_TURN_SHARE, RecentDemand
 from roost.worker.core.memory.encoders import EncoderWork
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions, RunOption
@@ -57,7 +57,8 @@ class ModelSizer:
         view = self._view(head.replica, options, now, need.required if head.is_restart else 0, is_background=head.urgency == BACKGROUND)
         if options.sizes.covering(0).is_paged and is_generous and head.urgency != BACKGROUND:
             claim = claim._replace(need=self._with_usual_size(head, claim, now))
-        if head.displaced and self._could_return(head.displaced, options.sizes.covering(need.required), view):
+        is_at_others_cost = head.is_frugal and options.sizes.covering(0).is_paged  # and it would take a minute to give a surplus back
+        if is_at_others_cost or (head.displaced and self._could_return(head.displaced, options.sizes.covering(need.required), view)):
             claim = claim._replace(need=claim.need._replace(ample=0), is_generous=False)
         choice = choose(claim, view if may_evict_idle else view._replace(without_idle=None))
         return choice._replace(is_for_agents=claim.need.spare > 0)
@@ -179,9 +180,9 @@ class ModelSizer:
         surpluses = self._surpluses(shrinkable, now, keeps_tool_call=True)
         last_surpluses = self._surpluses(shrinkable, now, keeps_tool_call=False)
         unloaded = self._unloaded(replica.model) if options.start_tokens else {}
-        returning, idle = [], []
+        returning, idle = None, []
         if options.sizes.covering(0).is_paged:
-            returning = [holding for name, holding in unloaded.items() if self.recent_tokens(Replica(name), now)]
+            returning = self._returning(unloaded, shrinkable, now)
             idle = [each for each in shrinkable if each not in kept and self._is_idle(each, now)]
         without_idle = free.copy()
         for each in idle:
@@ -196,6 +197,23 @@ class ModelSizer:
         if not idle:
             return view
         return view._replace(idle=[each.replica for each in sorted(idle, key=lambda each: each.last_use)], without_idle=without_idle)
+
+    def _returning(self, unloaded: dict[str, Holding], loaded: list[Residency], now: float) -> Returning | None:
+        least = {Replica(name): holding for name, holding in unloaded.items() if self.recent_tokens(Replica(name), now)}
+        if not least:
+            return None
+        needed = [holding if (option := self._needed(each, now)) is None else option.holding for each, holding in least.items()]
+        surpluses = []
+        for each in loaded:
+            option = self._needed(each.replica, now) if each.option is not None and each.awake is None else None
+            if option is not None and option.holding.size_bytes < each.size_bytes:
+                surpluses.append(SurplusCache(each.replica, each.holding, option))
+        return Returning(list(least.values()), needed, surpluses)
+
+    def _needed(self, replica: Replica, now: float) -> RunOption | None:
+        """Return the option for a model's recent requests, or None if its size does not depend on them."""
+        options = None if replica.model in self._catalogue.retired else self.options_of(replica)
+        return None if options is None or options.on_cpu is not None else options.sizes.covering(self.recent_tokens(replica, now))
 
     def _is_idle(self, residency: Residency, now: float) -> bool:
         if residency.stage is not Stage.READY or residency.is_in_use or residency.replica in self._table.waiting:
