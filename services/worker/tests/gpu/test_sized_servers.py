@@ -379,3 +379,19 @@ async def test_a_prompt_that_no_card_holds_restarts_nothing(tmp_path, cards):
         with pytest.raises(InvalidField):
             await ask(running, "a", 128_000)
         assert [(await ask(running, name))["pid"] for name in "a"] == pids
+
+
+@pytest.mark.parametrize("hides_pids", [False, True], ids=["visible pids", "hidden pids"])
+@pytest.mark.parametrize("other_gb", [0, 20])
+async def test_a_start_teaches_nothing_if_another_program_takes_memory_during_it(tmp_path, cards, hides_pids, other_gb):
+    gpus, gate = cards(hides_pids=hides_pids), tmp_path / "gate"
+    catalogue = many(tmp_path, "bcde") + unsized("a", tmp_path, f"gate={gate}", kind="sglang", takes_gb=19)
+    async with worker(tmp_path, catalogue) as running:
+        asked = asyncio.create_task(ask(running, "a"))
+        await eventually(lambda: gpus.used(0))
+        gpus.take(0, other_gb * GB)
+        gate.touch()
+        await asked
+        await eventually(lambda: running.runtime.core.cache.get(Replica("a")).stated_tokens == asked.result()["cache_tokens"])
+        assert bool(running.runtime.preparation.recipes["a"].facts.findings.last_cache[1]) == (not other_gb)
+        gpus.take(0, 0)

@@ -104,3 +104,11 @@ def test_memory_that_a_failure_has_shown_to_be_needed_stays():
     for _ in range(4):
         findings = started(findings)[0].sizes_only()
     assert recipe(findings).holding.size_bytes > 1.15 * recipe().holding.size_bytes
+
+
+@pytest.mark.parametrize("tokens", [0, 300_000])
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_start_that_bears_out_the_first_estimate_removes_a_wrong_correction_at_once(tokens, has_restarted):
+    misled, _ = started(NO_FINDINGS, 81_152, more_bytes=8 * GB)
+    findings, _ = started(misled.sizes_only() if has_restarted else misled, tokens, more_bytes=GB // 4)
+    assert recipe(findings).holding.size_bytes == pytest.approx(recipe().holding.size_bytes + GB // 4, rel=0.001)

@@ -55,6 +55,8 @@ class ModelGpuUsage:
     other_bytes: dict[int, int] = field(default_factory=dict)  # what other programs used before its load
     peak_bytes: dict[int, int] = field(default_factory=dict)  # to reserve: with HEADROOM, or at least its limit
     is_listed: bool = False  # the latest reading named its processes
+    start_samples: list[Sequence[GpuSample]] = field(default_factory=list)  # from before its load until it is first measured
+    others_change_bytes: int | None = None  # the most that other processes changed on one GPU meanwhile; None if its own are not listed
 
     def bytes_on(self, gpu: int) -> int:
         return self.measured.get(gpu, self.counted_bytes[self.cards.index(gpu)] if gpu in self.cards else 0)
@@ -196,6 +198,12 @@ class GpuMonitor:
     def _measure(self, usage: ModelGpuUsage, pids: Sequence[int], steady: set[int], *, has_served: bool) -> None:
         by_process = {gpu: sum(self.samples[gpu].by_pid.get(pid, 0) for pid in pids) for gpu in usage.cards}
         usage.is_listed = any(by_process.values())
+        if usage.start_samples:
+            usage.start_samples.append(self.samples)
+            if usage.is_listed:
+                usage.others_change_bytes = max(_others_change([each[gpu] for each in usage.start_samples], pids) for gpu in usage.cards)
+            if pids or not any(self._changing[gpu] for gpu in usage.cards):
+                usage.start_samples.clear()
         if usage.is_listed:
             usage.measured, usage.changes = by_process, None
         elif usage.changes == [self._changes[gpu] for gpu in usage.cards] and steady.issuperset(usage.cards):
@@ -259,6 +267,7 @@ class GpuMonitor:
         usage.surplus_bytes = {gpu: self._surplus_bytes[gpu] for gpu in usage.cards}
         usage.other_bytes = {gpu: self._other_bytes[gpu] for gpu in usage.cards}
         usage.changes = [self._changes[gpu] + 2 for gpu in usage.cards] if is_alone else None
+        usage.start_samples = [self.samples]
         self._usages.append(usage)
         with self._change(usage.cards):
             yield
@@ -332,6 +341,16 @@ def _fill_limits(usages: Sequence[ModelGpuUsage], gpu: int, grown_bytes: int) ->
             usage.measured[gpu] = usage.bytes_on(gpu) + taken_bytes
             left_bytes -= taken_bytes
     return grown_bytes - left_bytes
+
+
+def _others_change(samples: Sequence[GpuSample], pids: Sequence[int]) -> int:
+    """Return by how much the memory of all processes but `pids` has varied on one GPU.
+
+    The total also has unlisted programs. It is compared only at the ends, since it is not read at the same instant as the list.
+    """
+    listed = [sum(size for pid, size in each.by_pid.items() if pid not in pids) for each in samples]
+    first, last = [each.used_bytes - sum(each.by_pid.get(pid, 0) for pid in pids) for each in (samples[0], samples[-1])]
+    return max(max(listed) - min(listed), abs(last - first))
 
 
 def _family(pid: int) -> list[int]:

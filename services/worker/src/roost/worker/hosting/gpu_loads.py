@@ -129,6 +129,7 @@ class GpuLoads:
             await self._monitor.sample()
             if usage.measured:  # another program may have come during its start
                 residency.unavailable_bytes = max(residency.unavailable_bytes, self._unavailable_bytes(usage))
+                residency.was_disturbed = self._was_disturbed(usage, spec)
         except BaseException as error:
             with self._monitor.unloading(usage), suppress(UnloadFailed):
                 if model is not None:
@@ -173,6 +174,22 @@ class GpuLoads:
                 available_bytes = free_bytes + usage.measured.get(gpu, 0) - START_MARGINS * self._space.margin_bytes
                 lacking.append(usage.limit_bytes[gpu] - available_bytes)
         return len(usage.cards) * max(lacking)
+
+    def _was_disturbed(self, usage: ModelGpuUsage, spec: ModelSpec) -> bool:
+        """Return whether other programs changed their memory much while a sized server started, so that it may have taken it for its own.
+
+        Without process ids, the sign is that its GPUs have gained more than its limit, or less than that without its activations.
+        """
+        if spec.auto_size is None:
+            return False
+        noise_bytes = max(self._space.margin_bytes, 2 * self._space.context_bytes)
+        if usage.others_change_bytes is not None:
+            return usage.others_change_bytes > noise_bytes
+        if usage.late_bytes or self._recipes[spec.as_replica].facts.findings.needs_whole:  # its limit or its activations are unknown
+            return False
+        late_bytes = spec.auto_size.buffer_bytes // len(usage.cards)
+        unused = [limit_bytes - usage.measured[gpu] for gpu, limit_bytes in usage.limit_bytes.items()]
+        return any(not -noise_bytes <= each <= late_bytes + noise_bytes for each in unused)
 
     def _measured(self, started: ModelSpec, peaks: tuple[int, ...], is_complete: bool) -> None:  # noqa: FBT001
         history = self._recipes[started.as_replica].facts.gpu

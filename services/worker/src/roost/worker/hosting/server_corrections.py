@@ -89,7 +89,7 @@ class ServerCorrections:
         size = started.spec.auto_size
         if cache_tokens:  # a request beyond the model's own context gains nothing from a larger cache
             residency.stated_tokens = cache_tokens
-        if residency.has_shared_turn:  # its profiling may have counted another server's memory
+        if residency.has_shared_turn or residency.was_disturbed:  # its profiling may have counted another program's memory
             cache_tokens = context_tokens = 0
         before = self._recipes[residency.model].facts.findings
         is_vllm = started.entry.preset == "vllm"

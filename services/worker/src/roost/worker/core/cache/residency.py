@@ -70,6 +70,7 @@ class Residency:
     displaced_siblings: tuple[Residency, ...] = ()  # those that must leave before it starts
     is_stuck: bool = False  # its last unload failed
     silent_since: float = 0.0  # while its server sends nothing and a sibling serves in its place
+    was_disturbed: bool = False  # other programs changed their memory during its start, which then says nothing about its size
     has_shared_turn: bool = False  # another server changed its GPUs during its start, so that start says nothing about its size
     port: int = 0  # the fixed port that its server listens on, or 0
     last_use: int = 0

@@ -159,12 +159,16 @@ def _with_stated_cache(findings: ServerFindings, sizing: ServerSizing, size_byte
     token_bytes = _token_bytes_between(findings.last_cache, (room_bytes, tokens))
     findings = replace(findings, last_cache=(room_bytes, tokens))
     expected_tokens = sizing.tokens_in(size_bytes)
+    lacking_bytes = room_bytes - tokens * sizing.token_bytes
+    noise_bytes = TOLERANCE * (sizing.extra_bytes + sizing.usual_tokens * sizing.token_bytes)
+    if abs(lacking_bytes) <= noise_bytes < sizing.extra_bytes - lacking_bytes:  # the first estimate was right, and an earlier start misled
+        return replace(findings, extra_bytes=max(0, lacking_bytes))
     if abs(tokens - expected_tokens) <= TOLERANCE * expected_tokens and not findings.needs_whole:
         return findings
     if token_bytes and abs(token_bytes - sizing.token_bytes) > TOLERANCE / 2 * sizing.token_bytes:
         return replace(findings, token_bytes=token_bytes, extra_bytes=max(0, room_bytes - tokens * token_bytes))
     if token_bytes or tokens < expected_tokens:
-        return replace(findings, extra_bytes=max(0, room_bytes - tokens * sizing.token_bytes))
+        return replace(findings, extra_bytes=max(0, lacking_bytes))
     # The surplus may be that of cheaper tokens. Give up only what the least size can spare even then.
     spare_bytes = round(sizing.usual_tokens * sizing.token_bytes * (1 - expected_tokens / tokens))
     return replace(findings, extra_bytes=max(0, sizing.extra_bytes - spare_bytes))
