@@ -5,6 +5,7 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from heapq import nlargest
 from itertools import accumulate, chain
 from typing import NamedTuple
 
@@ -97,6 +98,7 @@ class _Census(NamedTuple):
     in_use: frozenset[str]
     replicas: int
     spares: int
+    with_room: int  # the models in use that have no replica, and fit into free memory
     left_bytes: float  # if each model in use had one replica; negative if they do not all fit
     is_backed_up: bool  # some model's queue takes much longer than a load
     tenants_of: dict[str, list[Tenant]]
@@ -118,7 +120,7 @@ class MemoryClaims:
         self._fleet = fleet
         self._eviction = eviction
         self._used_at: dict[tuple[str, Tenant], float] = {}
-        self._cached = _Census(-math.inf, frozenset(), 0, 0, 0, False, {}, {})
+        self._cached = _Census(-math.inf, frozenset(), 0, 0, 0, 0, False, {}, {})
 
     def record_use(self, model: str, tenant: Tenant) -> None:
         """Note that a tenant's request for the model was placed."""
@@ -171,7 +173,7 @@ class MemoryClaims:
         Neither count is enough alone: small replicas make no room for a large model, and free bytes may be scattered over many GPUs.
         """
         added = [] if model in census.in_use else [self._size_of(model)]
-        do_all_fit = len(census.in_use) + len(added) <= census.replicas and sum(added) <= census.left_bytes
+        do_all_fit = len(census.in_use) + len(added) <= census.replicas + census.with_room and sum(added) <= census.left_bytes
         share = self._tuning.spare_replica_share * census.replicas
         return spares > share or (do_all_fit and (spares >= share or not census.is_backed_up))
 
@@ -300,4 +302,15 @@ class MemoryClaims:
         capacity_bytes = sum([(each.state.memory_capacity_bytes or math.inf) - each.unusable_bytes for each in fleet.candidates()])
         left_bytes = capacity_bytes - sum([self._size_of(model) for model in competing])
         is_backed_up = any(self._is_backed_up(model) for model in competing)
-        return _Census(now, competing, replicas, replicas - len(model_bytes), left_bytes, is_backed_up, tenants_of, held_bytes)
+        spares = replicas - len(model_bytes)
+        with_room = self._count_with_room([model for model in competing if model not in model_bytes])
+        return _Census(now, competing, replicas, spares, with_room, left_bytes, is_backed_up, tenants_of, held_bytes)
+
+    def _count_with_room(self, models: list[str]) -> int:
+        """Count the models that one of the emptiest workers could load without an eviction."""
+        fleet, eviction = self._fleet, self._eviction
+        emptiest = nlargest(MAX_HOLDERS, fleet.candidates(), key=eviction.free_bytes) if models else []
+        return sum(
+            any(each.group in fleet.groups_for(model) and eviction.fits_without_eviction(each, model) for each in emptiest)
+            for model in models
+        )
