@@ -16,6 +16,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.skipif(sys.platform
 SUPPORT = Path(__file__).parents[1] / "support"
 FIRST, _, LAST = os.environ.get("ROOST_TEST_SEEDS", "1-10").partition("-")
 BATCHES = [(seeds[0], seeds[-1]) for seeds in batched(range(int(FIRST), int(LAST or FIRST) + 1), 20, strict=False)]  # imports take 2 s
+if "ROOST_TEST_SEEDS" not in os.environ:
+    BATCHES += [(104, 104), (325, 325)]  # a hung start in full memory; a spare replica beside empty cards
 
 
 @pytest.mark.parametrize(("first", "last"), BATCHES)

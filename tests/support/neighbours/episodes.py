@@ -236,11 +236,14 @@ async def quiet_tenant(world, crowded):
     ]
     if models and len(spare_cards) > 1:
         model = max(models, key=lambda each: each.kind.weights_bytes)
+        in_use_s = max(30, 5 * (world.start_s + 1))  # spares may stay while more models are in use than fit
+        recent = [each for each in unloaded(world) if any(server.ended_at > clock.now - in_use_s for server in each.servers)]
+        do_all_fit = all(any(world.has_room(each, card) for card in world.cards) for each in recent if each is not model)
         call = await world.ask(model, key="cy")
         starts = [server.started_at for server in model.servers if server.started_at > call.began_at]
         waited_s = min(starts, default=clock.now) - call.began_at
         detail = f"{model.name} has waited {waited_s:.0f} s for its start, beside the replicas of {crowded.name}"
-        world.check(waited_s < 2 * LONG_COUNT * TOKEN_S + SOON_S, rules.FIRST_REPLICA, detail)
+        world.check(waited_s < 2 * LONG_COUNT * TOKEN_S + SOON_S + (0 if do_all_fit else in_use_s), rules.FIRST_REPLICA, detail)
 
 
 async def frozen_replica(world, model):

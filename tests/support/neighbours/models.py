@@ -4,7 +4,7 @@ import json
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from neighbours.cards import GB
+from neighbours.cards import GB, by_worker
 
 CHAT, EMBED, RERANK, TRANSCRIBE = "chat/completions", "embeddings", "rerank", "audio/transcriptions"
 GRAPH_BYTES = 600_000_000  # on each card
@@ -107,7 +107,8 @@ class Model:
     def generous_bytes(self, card, tokens=0):
         """Return the most of one card that a sound estimate could ask for a prompt."""
         if self.size_bytes or self.fraction:
-            return (self.size_bytes or self.fraction * card.total) + GB
+            [machine] = [each for each in by_worker.values() if card in each]  # a fraction is of its largest card
+            return (self.size_bytes or self.fraction * max(each.total for each in machine)) + GB
         cache_tokens = max(USUAL_TOKENS, DENSE_FACTOR * tokens)
         return SLACK * (self.true_bytes(card, cache_tokens) + 2.5 * GB)
 

@@ -128,6 +128,8 @@ class Neighbourhood(World):
             self.check(not is_in_use, NO_WISH, f"{server} is evicted, although no other model waits")
             return
         [(model, tokens)] = waiting
+        if not is_in_use and any(each.is_asleep and set(each.cards) & set(server.cards) for each in model.running):
+            return  # its wake is sooner than a start elsewhere
         rooms = [card for card in self.cards if self.has_room(model, card, tokens)]
         detail = f"{server} is evicted for {tokens} tokens to {model.name}, which has room on {', '.join(map(str, rooms))}"
         if is_in_use:
