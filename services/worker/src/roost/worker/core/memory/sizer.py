@@ -224,7 +224,7 @@ class ModelSizer:
         surpluses = []
         for each in sorted(models, key=lambda each: each.last_use):
             smaller = self.without_surplus(each, now, keeps_tool_call=keeps_tool_call)
-            if smaller is not None:
+            if smaller is not None and each.asleep is None:  # else a sleep and a wake are quicker than its restart
                 surpluses.append(SurplusCache(each.replica, each.holding, smaller))
         return surpluses
 
