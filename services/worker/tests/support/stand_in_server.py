@@ -2,7 +2,7 @@
 With the real servers' flags for their address, PORT is ignored.
 
 A completion's text is a JSON object with the server's arguments, environment and process ids. The prompt "crash" kills the server,
-and "grow=MB" makes it allocate memory. For prompts that make it freeze or take time, see `delay`.
+"grow=MB" makes it allocate memory, and "endless" fills its context. For prompts that make it freeze or take time, see `delay`.
 
 On stand-in GPUs, `vram=MB` takes that much in all, divided among the visible cards, and the prompt "vram=MB" takes more.
 With --gpu-memory-utilization or --mem-fraction-static it sizes its memory as vLLM or SGLang does, and makes their checks; see `profile`.
@@ -215,6 +215,9 @@ class Handler(BaseHTTPRequestHandler):
         facts = {"argv": sys.argv[2:], "env": dict(os.environ), "model": body["model"], "key": self.headers["authorization"]}
         facts |= {"pid": os.getpid(), "salt": body.get("cache_salt"), "cache_tokens": cache_tokens, "priority": body.get("priority")}
         chunk = {"choices": [{"text": os.environ.get("VLLM_STAND_IN_TEXT") or json.dumps(facts), "finish_reason": "stop"}]}
+        if body["prompt"] == "endless":
+            chunk["choices"][0]["finish_reason"] = "length"
+            chunk["usage"] = {"prompt_tokens": 1, "completion_tokens": min(body["max_tokens"], context_tokens - 1)}
         if body.get("stream") is False:
             self.respond(200, json.dumps(chunk).encode())
             return

@@ -37,6 +37,8 @@ class RequestFit:
     def __init__(self, prompt: UpstreamBody, resumed_tokens: int) -> None:
         self.lacks_memory = False  # a larger cache might have held it, but there was none to be had
         self.counted_tokens: int | None = None  # of its prompt, once a server has been asked; 0 if it has not said
+        self.needs_whole_limit = False  # its model's responses have shown that they get this long
+        self.has_given_up_wish = False
         self._prompt = prompt
         self._resumed_tokens = resumed_tokens
 
@@ -87,11 +89,11 @@ class RequestFit:
         return paged_need(size, min(tokens, size.context_limit - 1), self._demand.max_tokens, is_counted=True)
 
     def _with_sure_response(self, size: AutoSize) -> AutoSize:
-        """Return `size` with the whole output limit as its sure response, if the request says that it will use it."""
+        """Return `size` with the whole output limit as its sure response, if the request is known to use it."""
         max_tokens, prompt = self._demand.max_tokens, self._prompt
         if max_tokens <= size.response_tokens:
             return size
-        tokens = max_tokens if prompt.field("ignore_eos", bool) else prompt.field("min_tokens", int) or 0
+        tokens = max_tokens if self.needs_whole_limit or prompt.field("ignore_eos", bool) else prompt.field("min_tokens", int) or 0
         return size._replace(response_tokens=max(size.response_tokens, tokens))
 
     def doubtful_tokens(self, size: AutoSize) -> int:
@@ -152,7 +154,9 @@ class RequestFit:
         size = loaded.auto_size
         if size is None or not size.size_bytes:
             return False
-        return self.lower_max_tokens(loaded, message, self._with_sure_response(size).response_tokens)
+        is_lowered = self.lower_max_tokens(loaded, message, self._with_sure_response(size).response_tokens)
+        self.has_given_up_wish |= is_lowered
+        return is_lowered
 
     def lower_max_tokens(self, loaded: ModelSpec, message: str, least_tokens: int = 1) -> bool:
         """Lower an output limit that a server such as vLLM has rejected with `message`. Return whether that may help."""

@@ -246,6 +246,7 @@ class RequestAttempts:
         while job.lease.residency.has_paged_cache:
             if (size := self._size_of(job)) is None:
                 return
+            run.fit.needs_whole_limit |= job.lease.residency.has_cut_response
             if not job.lease.residency.can_hold(run.fit.doubtful_tokens(size)):  # no server should restart for a wrong estimate
                 run.fit.counted_tokens = await boundary.prompt_tokens(self._host.model_of(job.lease.residency), run.body)
             job.lease.need = run.fit.paged_need(size)  # more may be known of it now
@@ -354,9 +355,9 @@ class RequestAttempts:
         progress = run.progress
         tokens = progress.prompt_tokens + progress.completion_tokens
         residency = run.job.lease.residency
-        if residency.has_paged_cache and not residency.can_hold(tokens + STEP_TOKENS):
-            self._resizer.record_cut(run.job)
-        if run.fit.was_cut(loaded, progress.prompt_tokens, progress.completion_tokens):
+        is_full = residency.has_paged_cache and not residency.can_hold(tokens + STEP_TOKENS)
+        residency.has_cut_response |= is_full or run.fit.has_given_up_wish
+        if is_full or run.fit.was_cut(loaded, progress.prompt_tokens, progress.completion_tokens):
             self._resizer.record_cut(run.job)
 
     def _check_same_model(self, run: AdmittedRequest, loaded: ModelSpec, differences: tuple[str, ...]) -> None:

@@ -61,6 +61,7 @@ class Residency:
     is_growing: bool = False  # that restart is for a larger KV cache, so its running responses pause for it
     option: RunOption | None = None  # the KV cache and device that were chosen for its load; None for a model without such a choice
     stated_tokens: int = 0  # the longest request that its server says it can take, if it has said
+    has_cut_response: bool = False  # its paged cache has ended one, so a generous output limit is no longer a mere wish
     unavailable_bytes: int = 0  # of the memory that its server was given, what was not free at its start
     is_replaced: bool = False  # a larger replica has taken over, so it is unloaded instead of restarted
     is_frugal: bool = False  # memory is being shared out, so its load takes no more than it needs
