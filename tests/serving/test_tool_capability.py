@@ -1,4 +1,4 @@
-"""/api/show lists tools only for a server that can call them. No model server starts."""
+"""/api/show lists tools only for a server that can call them, and gives the system prompt. No model server starts."""
 
 import pytest
 from example_cluster import example_cluster, ok
@@ -23,3 +23,11 @@ def test_a_server_without_a_tool_parser_does_not_claim_tools(tmp_path):
         eventually(lambda: roost.http.post("/api/show", json={"model": "vllm"}).is_success)
         claims = {name: "tools" in ok(roost.http.post("/api/show", json={"model": name}))["capabilities"] for name in ENTRIES}
     assert claims == {name: has_tools for name, (_, has_tools) in ENTRIES.items()}
+
+
+def test_a_system_prompt_is_shown_as_it_is_written(tmp_path):
+    system = "Link to https://shop.example/find?q=NAME"
+    catalogue = f'[models.m]\nsource = "path:{tmp_path}"\nsize = "1MB"\npreset = "vllm"\nrequest.system = "{system}"\n'
+    with example_cluster(tmp_path, catalogue) as roost:
+        eventually(lambda: "system" in roost.http.post("/api/show", json={"model": "m"}).json())
+        assert ok(roost.http.post("/api/show", json={"model": "m"}))["system"] == system

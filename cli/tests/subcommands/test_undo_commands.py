@@ -28,3 +28,10 @@ def test_the_printed_command_restores_the_settings(before, after):
     *_, command = former_lines(ConfigEntry(MODEL, "m", details_json=json.dumps({FORMER: [change]})))
     apply_settings(settings := copy.deepcopy(after), shlex.split(command)[4:], removes_empty=True)
     assert settings == before
+
+
+@pytest.mark.parametrize("before", [{"args": ["--api-key", "hush"]}, {"options.env.HF_TOKEN": "hush"}])
+def test_no_command_shows_a_removed_secret_or_stores_a_placeholder_for_it(before):
+    text = "\n".join(former_lines(ConfigEntry(MODEL, "m", details_json=json.dumps({FORMER: [{"at": 0, "settings": before}]}))))
+    assert "hush" not in text
+    assert "roost models set" not in text

@@ -79,6 +79,7 @@ def test_no_log_holds_a_secret(tmp_path):
         {"args": ["--api-key", "hush", "hush too", "--dtype", "auto"]},
         {"args": ["--hf_token=hush it", "--admin-api-key", 'a"hush\\', "--dtype=auto"]},
         {"command": ["sh", "-c", 'HF_TOKEN=hush serve --api-key "a hush" --hf-token=hush --dtype auto']},
+        {"args": ["-hft", "hush", "-fa", "auto"], "command": "llama-server -hft hush"},
         {"options": {"env": {"VLLM_API_KEY": "hush", "MODE": "auto"}}},
         {"log": "ServerArgs(api_key='hush', dtype='auto') {'api_key': ['hush', 'hush']}"},
         {"args": ["auto", "--api-key="], "last": "--api-key", "next": "serve --api-key "},

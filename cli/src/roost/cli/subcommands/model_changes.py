@@ -14,6 +14,7 @@ from roost.cli.runner import print_stderr
 from roost.cli.subcommands.cluster_entries import time_text
 from roost.client.admin import AdminClient
 from roost.cluster.config_entries import DRAINING, FAILED, FORMER, UNDONE, WAITING, ConfigEntry
+from roost.cluster.redaction import without_secrets
 
 POLL_S: Final = 0.2
 MAX_DRAIN_WAIT_S: Final = 10.0  # a response may take minutes, and the change goes on without the command
@@ -47,6 +48,8 @@ def former_lines(entry: ConfigEntry) -> Iterator[str]:
     for change in entry.details.get(FORMER, ()):
         values = (f"{key}={_typed(value)}" for key, value in change["settings"].items())
         command = shlex.join(["roost", "models", "set", entry.name, *values])
+        if without_secrets(text := json.dumps(change["settings"])) != text:  # a command with hidden values would store them as real ones
+            command = f"set the {FORMER} that `roost models show {entry.name} --json` prints; they have a secret"
         yield from ("", f"To undo the change at {time_text(change['at'])} UTC:", f"  {command}")
 
 

@@ -13,12 +13,12 @@ _LIKE_A_PORT: Final = re.compile(r"^[^/?:@\[]*:\d*(?=[/?])(?:[^?@]|\?(?!\w+=))*@
 _CLOSING: Final = "'.,;:)]}>"
 
 _NAME: Final = r"(?:api[-_]k(?:ey?)?|(?:hf|hub|api|auth|access|bearer)[-_]token|password|secret(?:[-_](?:access[-_])?key)?)"
-_FLAG: Final = rf"--(?:[a-z]{{1,20}}[-_]){{0,3}}{_NAME}"
+_FLAG: Final = rf"(?:--(?:[a-z]{{1,20}}[-_]){{0,3}}{_NAME}|(?<![\w-])-hft)"
 _QUOTE: Final = r"""\\{0,3}["']"""  # it is escaped in JSON within JSON
 _STRING: Final = rf"(?>(?P<quote>{_QUOTE})(?:[^\\\n]|\\.)*?(?P=quote))"
 _STRINGS: Final = rf"(?:,?\s*(?!{_QUOTE}-){_STRING}(?!\s*:))+"
 _WORD: Final = rf"""(?!{_QUOTE}[\s,:\]}}]){_STRING}|(?:[^\s"'\\]|\\[^\s"'nrt])+"""
-_HINTS: Final = ("api-k", "api_k", "-token", "_token", "password", "secret")  # far quicker than the patterns
+_HINTS: Final = ("api-k", "api_k", "-token", "_token", "-hft", "password", "secret")  # far quicker than the patterns
 _NAMED_VALUES: Final = tuple(
     re.compile(rf"(?P<name>{name})(?P<values>{values})")
     for name, values in (

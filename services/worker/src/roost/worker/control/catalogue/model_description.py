@@ -52,7 +52,8 @@ async def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir:
     for path in ModelPaths(file.catalogue, models_dir).files_of(entry)[:1]:
         description.file = str(path).encode(errors="replace").decode()
     for key, value, origin in settings_of(entry, name, _origin_of(entry, file)):
-        (shown,) = json.loads(without_secrets(json.dumps({key: value}))).values()  # the key may name a secret
+        text = json.dumps({key: value})  # the key may name a secret
+        (shown,) = json.loads(text if key == "request.system" else without_secrets(text)).values()  # Ollama's clients copy that prompt
         description.settings.add(key=key, value_json=json.dumps(shown), origin=origin)
     if (left_s := runtime.unloads_in_s(entry.base or model)) < math.inf:
         description.unloads_in_s = left_s
