@@ -123,9 +123,10 @@ async def long_prompt(world):
 async def overlong_prompt(world):
     if models := [model for model in serving(world) if model.kind.route == CHAT]:
         model = world.rng.choice(models)
+        holders = [server.worker for server in model.running]  # on another worker, only a server can count the prompt
         call = await world.ask(model, 2 * model.kind.context, must_answer=False)
         world.check(call.error == "context_length_exceeded", rules.ANSWERED, call)
-        starts = [str(server) for server in world.starts_since(call.began_at) if server.model is model]
+        starts = [str(server) for server in world.starts_since(call.began_at) if server.model is model and server.worker in holders]
         world.check(not starts, rules.NO_WISH, f"a prompt beyond the context has started {starts}")
 
 
