@@ -159,6 +159,7 @@ async def test_a_measured_model_is_rejected_while_another_program_leaves_too_lit
         await complete(running, "a")
         await running.runtime.unload("a")
         gpus.take(0, 50 * MB)
+        await eventually(lambda: pool(running, 0).other_bytes == 50 * MB)
         with pytest.raises(ModelTooLarge):
             await complete(running, "a")
         gpus.take(0, 0)
