@@ -58,25 +58,22 @@ class LoadPlacement:
 
         Delays are in seconds. `without_eviction` skips workers that lack free memory. The request's wait counts `weight` times, because
         other queued requests wait for the same load. Workers that would evict a replica with a better claim are skipped, unless
-        `ignores_claims` is set.
+        `ignores_claims` is set. Among equal delays, a worker that evicts nothing wins.
         """
-        model = request.model
+        model, fits = request.model, self._costs.eviction.fits_without_eviction
         best: Best | None = None
         seen: list[Candidate] = []
         for listed in self._with_holders(self.shortlist(request), request, caches):
             candidate = self._costs.eviction.loader_for(listed, request) if listed.state.shared_ram_id else listed
             candidate = candidate and self._fleet.loader_on(candidate, model)
-            if (
-                candidate is None
-                or candidate in seen
-                or (without_eviction and not self._costs.eviction.fits_without_eviction(candidate, model))
-            ):
+            if candidate is None or candidate in seen or (without_eviction and not fits(candidate, model)):
                 continue
             seen.append(candidate)
             cost, estimate = self._costs.of(candidate, request, at_most, caches)
             considered[candidate] = cost, estimate
             total_s = cost.total_s + (weight - 1.0) * cost.own_s if weight > 1.0 else cost.total_s
-            if total_s < at_most and (ignores_claims or not self._costs.claims.evicts_better_claim(candidate, request)):
+            wins_tie = best is not None and total_s == at_most and not fits(best.worker, model) and fits(candidate, model)
+            if (total_s < at_most or wins_tie) and (ignores_claims or not self._costs.claims.evicts_better_claim(candidate, request)):
                 best = Best(candidate, cost)
                 at_most = total_s
         return best
