@@ -98,16 +98,17 @@ async def test_a_generation_resumes_exactly_from_its_exported_kv_cache(engine: E
 
 async def test_tokens_held_back_for_a_stop_string_are_regenerated(engine: Engine, subject: Subject) -> None:
     model = await engine.load(subject.spec)
-    undisturbed = tokens_in(await events_of(model, subject.prompt, replace(GREEDY, max_tokens=120)))
-    ends = text_in(list(undisturbed[60:64])) + "\x00never"
-    sampling = replace(GREEDY, max_tokens=120, stop=(ends[:64],))
-    tokens, state = await export_after(model, subject, sampling, 60)
+    # A late export leaves much text, which takes up to 3 times as many tokens anew. That must fit the context of 256.
+    undisturbed = tokens_in(await events_of(model, subject.prompt, replace(GREEDY, max_tokens=70)))
+    ends = text_in(list(undisturbed[10:14])) + "\x00never"
+    sampling = replace(GREEDY, max_tokens=70, stop=(ends[:64],))
+    tokens, state = await export_after(model, subject, sampling, 10)
     while len(tokens) == sampling.max_tokens:  # a fast model exported after its last token, so nothing is left to resume
-        tokens, state = await export_after(model, subject, sampling, 60)
+        tokens, state = await export_after(model, subject, sampling, 10)
     rest = await events_of(model, subject.prompt, sampling, replace(resume_from(tokens, model.fingerprint), state=state))
     assert read(rest).used_state
     # A server tokenizes the earlier text anew, so only the held tokens are sure to be the same.
-    assert text_in([*tokens, *rest]).startswith(text_in(undisturbed if subject.spec.engine == "simulated" else undisturbed[:60]))
+    assert text_in([*tokens, *rest]).startswith(text_in(undisturbed if subject.spec.engine == "simulated" else undisturbed[:10]))
     assert max(rest[-1].completion_tokens, len([*tokens, *tokens_in(rest)])) == len(undisturbed)  # a server may hold the last back
 
 
