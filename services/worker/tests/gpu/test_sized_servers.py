@@ -11,6 +11,7 @@ from hub_folders import GB, unsized
 from one_call import Token, run_on, text_request
 from server_worker import complete, eventually, ready
 from stand_in_gpus import StandInGpus
+from structlog.testing import capture_logs
 
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
@@ -405,8 +406,9 @@ async def test_a_start_teaches_nothing_if_another_program_takes_memory_during_it
         asked = asyncio.create_task(ask(running, "a"))
         await eventually(lambda: gpus.used(0))
         gpus.take(0, other_gb * GB)
-        gate.touch()
-        await asked
-        await eventually(lambda: running.runtime.core.cache.get(Replica("a")).stated_tokens == asked.result()["cache_tokens"])
+        with capture_logs() as logs:
+            gate.touch()
+            await asked
+            await eventually(lambda: any(each["event"] == "cache_size_read" for each in logs))
         assert bool(running.runtime.preparation.recipes["a"].facts.findings.last_cache[1]) == (not other_gb)
         gpus.take(0, 0)
