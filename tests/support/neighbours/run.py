@@ -42,7 +42,7 @@ SLOWER_TIMERS = {
     "worker.engines.command.startup.MAX_POLL_S": 2.0,
     "worker.engines.command.startup.MIN_POLL_S": 2.0,
     "worker.gpu.monitor.SAMPLE_S": 2.0,
-    "worker.hosting.model_host.FILE_CHECK_S": 10.0,
+    "worker.hosting.model_stops.FILE_CHECK_S": 10.0,
     "worker.rpc.delivery.CHECK_INTERVAL_S": 1.0,
 }
 LAZY_MODULES = ("anyio._backends._asyncio", "httpcore", "tomllib", "roost.coordinator.database.record_writes")  # or each fork imports them

@@ -13,7 +13,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.replica import Replica
 from roost.worker.core import time_estimates
 from roost.worker.core.cache.residency import Residency
-from roost.worker.hosting import model_host
+from roost.worker.hosting import start_timeouts
 
 pytestmark = pytest.mark.slow
 GB = 1000 * MB
@@ -71,7 +71,7 @@ async def test_an_overdue_start_lets_a_neighbour_load_and_neither_size_changes(t
 
 async def test_a_hung_start_ends_only_for_a_load_that_needs_its_memory(tmp_path, server_gpus, monkeypatch):
     gpus = server_gpus(CARD)
-    monkeypatch.setattr(model_host, "HANG_CHECK_S", 0.02)
+    monkeypatch.setattr(start_timeouts, "HANG_CHECK_S", 0.02)
     monkeypatch.setattr(time_estimates, "MIN_BUSY_HUNG_S", 0.0)
     others = preset("small", tmp_path, "vllm", 'size = "20MB"') + preset("large", tmp_path, "vllm", 'size = "60MB"')
     async with gpu_worker(tmp_path, gated("a", tmp_path, "50MB") + others) as running:

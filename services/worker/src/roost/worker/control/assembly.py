@@ -270,12 +270,12 @@ class WorkerModels:
             "server contexts": self._server_contexts.run(),
             "server ownership": self.ownership.run(self._links(), address),
             "fetches": self._fetcher.run(),
-            "overwritten files": self.runtime.host.watch_files(),
+            "overwritten files": self.runtime.host.stops.watch_files(),
             "load times": self._load_times.run(),
             "server sizes": self._saved_sizes.run(),
             "card supply": self._card_supply.run(),
             "cluster models": self._cluster_models.run(),
-            "weights": self._weights_exchange.run(lambda: host.weights.has_models, host.stop_other_weights),
+            "weights": self._weights_exchange.run(lambda: host.weights.has_models, host.stops.stop_other_weights),
             "read-ahead": self._read_ahead.run(),
             "memory review": self._memory_review.run(),
             "GPU changes": self._gpu_changes.run(self._cluster_models.find_refusals),
@@ -316,8 +316,8 @@ class WorkerModels:
             logs=logs,
             on_context=self._set_server_context,
             on_memory=self._measured,
-            on_download=lambda spec, seconds: self.runtime.host.discount_download(spec.as_replica, seconds),
-            on_idle_start=lambda spec, seconds: self.runtime.host.set_idle_start(spec.as_replica, seconds),
+            on_download=lambda spec, seconds: self.runtime.host.timeouts.discount_download(spec.as_replica, seconds),
+            on_idle_start=lambda spec, seconds: self.runtime.host.timeouts.set_idle_start(spec.as_replica, seconds),
             allowed_bytes=lambda spec: (self._recipes.running.get(spec.as_replica) or self._recipes[spec.name]).allowed_bytes,
             weights_bytes=lambda spec: self._load_times.weights_bytes(spec),  # noqa: PLW0108 - it is built from the engines
             weight_files=lambda spec: self._fetcher.weight_files(spec),  # noqa: PLW0108 - likewise
@@ -382,7 +382,7 @@ class WorkerModels:
             return
         before = self._recipes[spec.name].spec.memory_bytes
         if self._sizes.record(spec, use):
-            self.runtime.host.shed_memory(spec.as_replica)
+            self.runtime.host.stops.shed_memory(spec.as_replica)
         self._recipes.refresh(spec.as_replica)
         if (size_bytes := self._recipes[spec.name].spec.memory_bytes) != before:
             log.info("model_measured", model=spec.name, size_bytes=size_bytes)

@@ -458,7 +458,7 @@ class RequestAttempts:
     def _serves_until_turn(self, job: Job) -> bool:
         """Return whether a replica that is due to restart goes on for now, because a sibling is starting or could not load its files."""
         residency = job.lease.residency
-        must_wait = restarting_sibling(self._core.cache, residency) is not None or self._host.has_unloadable_files(job.replica)
+        must_wait = restarting_sibling(self._core.cache, residency) is not None or self._host.stops.has_unloadable_files(job.replica)
         return must_wait and residency.is_serving and self._preparation.may_serve_until_turn(job.replica)
 
     def _joins_restart(self, run: AdmittedRequest) -> bool:

@@ -20,7 +20,8 @@ from roost.worker.engines import boundary
 from roost.worker.engines.in_process.request import read_call
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, CountsTokens, Engine
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.hosting.model_host import OTHER_WEIGHTS, ModelHost
+from roost.worker.hosting.model_host import ModelHost
+from roost.worker.hosting.model_stops import OTHER_WEIGHTS
 from roost.worker.recipes.file_facts import overwritten
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.runnable import why_limit_too_small
@@ -148,7 +149,7 @@ class ModelPreparation:
             self.recipes.check_files(spec.name)
             for sleeper in [each for each in self._core.cache.replicas(spec.name) if each.stage is Stage.ASLEEP]:
                 if (cause := self.restart_cause(sleeper.replica)) is not None:
-                    self._host.mark_lost(sleeper, cause.detail, "changed")
+                    self._host.stops.mark_lost(sleeper, cause.detail, "changed")
             if (refusal := self._host.devices.refusal(spec.name)) is not None:
                 raise refusal
             await self._checks.check_model(spec)

@@ -152,7 +152,7 @@ class RequestRunner:
             if not error.has_other_replica:
                 self._core.failures.request_failed(job.model if error.is_model_lost else run.spec.name, request_id, error, self._clock())
             if error.is_model_lost:
-                self._host.mark_lost(residency, error.why)
+                self._host.stops.mark_lost(residency, error.why)
         elif isinstance(error, InvalidField | NoCapacity | DeadlineImpossible):  # prompt too long, server busy, too late
             if isinstance(error, NoCapacity) and run.progress.is_granted:  # unusable free slots would attract more requests
                 self._core.failures.request_failed(job.model, request_id, error, self._clock())

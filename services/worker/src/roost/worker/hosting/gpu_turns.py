@@ -6,16 +6,21 @@ A start that is overdue goes on, but gives up its turn. It and the changes besid
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.worker.core.cache.residency import Residency
+from roost.worker.core.time_estimates import TimeEstimates
 
 
 class GpuTurns:
-    """One first-come, first-served lock per GPU."""
+    """One first-come, first-served lock per GPU. `shares_ram`: the only GPU uses the host's memory, and has no pool."""
 
-    def __init__(self) -> None:
+    def __init__(self, expected: TimeEstimates, clock: Callable[[], float], *, shares_ram: bool) -> None:
+        self.shares_ram = shares_ram
+        self._expected = expected
+        self._clock = clock
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._changing: dict[Residency, frozenset[int]] = {}  # with their GPUs
 
@@ -25,9 +30,20 @@ class GpuTurns:
         return any(self._changing.values()) or any(lock.locked() for lock in self._locks.values())
 
     @asynccontextmanager
-    async def take(self, residency: Residency, cards: Iterable[int], overdue_s: float | None = None) -> AsyncIterator[None]:
+    async def take(self, residency: Residency, spec: ModelSpec, *, is_start: bool = False) -> AsyncIterator[None]:
+        """Wait until no other model is changing the memory of this model's GPUs. The time of a load or wake (`is_start`) begins then."""
+        cards = residency.footprint.cards if residency.footprint else ()
+        if self.shares_ram and spec.engine in (COMMAND, LLAMA_SERVER) and spec.gpus != 0:
+            cards = (0,)
+        overdue_s = self._expected.overdue_start_s(residency) if cards and is_start else None
+        async with self._hold(residency, frozenset(cards), overdue_s):
+            if cards and is_start:
+                residency.load_started_at = self._clock()
+            yield
+
+    @asynccontextmanager
+    async def _hold(self, residency: Residency, own: frozenset[int], overdue_s: float | None) -> AsyncIterator[None]:
         """Wait for the GPUs with these indexes, and keep other models' changes off them during the block, or for `overdue_s` of it."""
-        own = frozenset(cards)
         with ExitStack() as locks, ExitStack() as cleanup:
             for card in sorted(own):  # a fixed order rules out deadlock
                 await self._locks[card].acquire()

@@ -1,57 +1,46 @@
 """Load and unload models as the worker's state machine (`WorkerCore`) directs, with one asyncio task for each model's lifetime."""
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field, replace
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from functools import partial
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.memory.pools import MemoryPool
-from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
-from roost.cluster.replica import Replica, further_replicas, log_fields
-from roost.cluster.worker_state import CacheResult
+from roost.cluster.model_spec import engine_kind
+from roost.cluster.replica import Replica, log_fields
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.conversations.store import MAX_UNLOAD_SAVE_S
-from roost.worker.core.cache.residency import Cause, Close, Residency, Stage, StartLoad
+from roost.worker.core.cache.residency import Close, Residency, Stage, StartLoad
 from roost.worker.core.effects import Effect
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
-from roost.worker.engines.interface import Adoptable, Engine, LoadedModel, MayUseSpare, OwnsCache, Sleepable, UnloadFailed
+from roost.worker.engines.interface import Adoptable, Engine, LoadedModel, MayUseSpare, Sleepable, UnloadFailed
 from roost.worker.engines.logs import ModelLogs
-from roost.worker.engines.sizes import ReportsSizes, SizesExceedLimits
-from roost.worker.engines.upstream.watch import ServerWatch, Watched
-from roost.worker.gpu.devices import WITHOUT_GPUS
-from roost.worker.gpu.shares import on_unified_memory
 from roost.worker.hosting.device_checks import DeviceChecks, ObservedDevice
 from roost.worker.hosting.gpu_loads import GpuLoads, WrongMemoryEstimate
 from roost.worker.hosting.gpu_turns import GpuTurns
 from roost.worker.hosting.model_history import ModelHistory
+from roost.worker.hosting.model_loader import ModelLoader, cache_tokens_of
 from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
+from roost.worker.hosting.model_stops import ModelStops
+from roost.worker.hosting.model_watch import ModelWatch
 from roost.worker.hosting.ram_sharing import RamSharing
 from roost.worker.hosting.server_corrections import ServerCorrections
 from roost.worker.hosting.server_loads import ServerLoads
+from roost.worker.hosting.start_timeouts import StartTimeouts
 from roost.worker.hosting.weights_guard import WeightsGuard
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.model_files.weights_reader import downloads_itself
 from roost.worker.recipes.entry_changes import EntryChanges
-from roost.worker.recipes.facts import Versions
-from roost.worker.recipes.file_facts import have_changed, overwritten
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
-from roost.worker.recipes.reported import size_limits
-from roost.worker.recipes.servers.findings import names_memory
 from roost.worker.tasks import task_scope, until
 
 CLOSE_TIMEOUT_S = MAX_UNLOAD_SAVE_S + 10.0  # killing a child process takes milliseconds. An external engine has its own limits
 UNLOAD_RETRY_S = 10.0
-FILE_CHECK_S = 0.5
-SILENCE_CHECK_S = 0.25
-HANG_CHECK_S = 5.0
-OTHER_WEIGHTS = Cause("changed", "its name now stands for other weights")
 
 log = get_logger()
 
@@ -86,14 +75,10 @@ class _HostedModel:
             self.sleep.interrupt.set()
 
 
-def _cache_tokens(spec: ModelSpec) -> int:
-    return spec.total_context_tokens if spec.auto_size is None else spec.auto_size.cache_tokens
-
-
 def _log_cache(residency: Residency, recipe: ModelRecipe) -> None:
     """Log a load whose KV cache has been made smaller for others."""
     if residency.is_frugal and residency.load_cause is not None:
-        cache_tokens = _cache_tokens(recipe.spec)
+        cache_tokens = cache_tokens_of(recipe.spec)
         log.info("spare_memory_returned", **log_fields(residency.replica), why=residency.load_cause.detail, cache_tokens=cache_tokens)
 
 
@@ -115,7 +100,6 @@ class ModelHost:
         load_timeout_s: float,
         sharing: RamSharing | None = None,
     ) -> None:
-        self._sharing = sharing
         self.logs = reports.logs
         self.history = reports.history
         self.gpus = gpus
@@ -124,23 +108,34 @@ class ModelHost:
         self._recipes = recipes
         self._changes = changes
         self._on_timed = reports.on_timed
-        self._shares_ram = recipes.machine.has_unified_memory and gpus is None
-        self._turns = GpuTurns()
+        self._turns = GpuTurns(driver.core.expected, clock, shares_ram=recipes.machine.has_unified_memory and gpus is None)
         self._driver = driver
         self._core = driver.core
-        self._engines = engines
         self._metrics = reports.metrics
         self.corrections = ServerCorrections(recipes, reports.logs, driver.core.cache)
         self.server_loads = ServerLoads(driver.core, self.corrections, clock)
+        self.stops = ModelStops(driver, recipes, weights, clock)
+        self.timeouts = StartTimeouts(driver.core, reports.logs, clock, load_timeout_s)
+        self.loader = ModelLoader(
+            driver.core,
+            engines,
+            recipes,
+            gpus,
+            turns=self._turns,
+            timeouts=self.timeouts,
+            corrections=self.corrections,
+            devices=devices,
+            weights=weights,
+            sharing=sharing,
+            logs=reports.logs,
+            metrics=reports.metrics,
+            clock=clock,
+        )
+        self._watch = ModelWatch(driver, self.server_loads, clock)
         self._clock = clock
         self._load_timeout_s = load_timeout_s
         self._hosted: dict[int, _HostedModel] = {}
-        self._loading: dict[Residency, asyncio.Timeout] = {}
-        self._idle_starts: dict[Replica, float] = {}  # for how many seconds each starting server has shown no sign of work
-        self._strikes: Counter[str] = Counter()  # by model: its starts that were given up as hung, since the last punctual one
         self._fallen_back: set[Replica] = set()  # the models whose latest load was on the CPU, because the GPUs were lost
-        self._disturbed: set[Replica] = set()  # those whose start is being repeated, because it shared its turn
-        self._failed_files: dict[str, Versions] = {}  # by model: those of its last load, if that failed beside a serving replica
         self._tasks: asyncio.TaskGroup | None = None
         driver.add_observer(self._handle_effect, StartLoad, Close)
         recipes.watch_recipes(self._recipe_changed)
@@ -160,7 +155,7 @@ class ModelHost:
     @property
     def is_changing(self) -> bool:
         """Whether a model is loading or has a GPU to itself. Each such step has its own timeout."""
-        return bool(self._loading) or self._turns.is_busy
+        return self.timeouts.is_busy or self._turns.is_busy
 
     def model(self, job: Job) -> LoadedModel:
         """Return the loaded model of a running request. Raises EngineFailed if the model has just crashed."""
@@ -196,39 +191,11 @@ class ModelHost:
         """Return each loaded model's fingerprint (the string that identifies its engine, weights and settings), by model name."""
         return {hosted.spec.name: hosted.model.fingerprint for hosted in self._hosted.values() if hosted.model is not None}
 
-    def awaits_turn(self, replica: Replica) -> bool:
-        """Return whether a replica is serving, and should go on until a sibling has started."""
-        residency = self._core.cache.get(replica)
-        return residency is not None and residency.is_serving and self._core.awaited_sibling(residency, self._clock()) is not None
-
-    def has_unloadable_files(self, replica: Replica) -> bool:
-        """Return whether a running replica's files were replaced by ones that a sibling has failed to load. A reload forgets that."""
-        failed, running = self._failed_files.get(replica.model), self._recipes.running.get(replica)
-        if failed is None or running is None or further_replicas(replica.model) not in self._core.failures.snapshot:
-            return False
-        return have_changed(running.facts.versions) and not have_changed(failed)
-
-    def mark_lost(self, residency: Residency, why: str, reason: str = "crashed") -> None:
-        """Mark a loaded model as unusable, for example after its server crashed, so that the model is unloaded. Idempotent."""
-        if self._core.lifecycle.lost(residency, self._clock(), Cause(reason, why)):
-            log.warning("model_lost", **log_fields(residency.replica), why=why)
-        self._driver.dispatch()
-
     async def wait_closed(self, *closing: Residency) -> None:
         """Wait until the memory of closing replicas is free. Raises EngineFailed if a server does not unload its model."""
         for residency, result in [(each, self._hosted[each.key].closing) for each in closing]:
             if why := await asyncio.shield(result):
                 raise EngineFailed(residency.model, f"it was not unloaded: {why}")
-
-    async def watch_files(self) -> None:
-        """Keep stopping the models whose files are written to while they run requests. llama.cpp maps them, so that corrupts output."""
-        while True:
-            await asyncio.sleep(FILE_CHECK_S)
-            await self._recipes.sample_files(*self._recipes.running)
-            for residency in [each for each in self._core.cache.resident if each.running and each.replica in self._recipes.running]:
-                if (path := overwritten(self._recipes.running[residency.replica].facts.versions)) is not None:
-                    self._recipes.check_files(residency.replica)
-                    self.mark_lost(residency, f"{path} was overwritten while in use; write a new file and rename it instead", "changed")
 
     def _recipe_changed(self, replica: Replica) -> None:
         self._reserve(replica)
@@ -238,30 +205,6 @@ class ModelHost:
         """Reserve the memory of a model's recipe, which may evict other models. An outdated server keeps what it has."""
         is_for_next = not self._recipes.describes_running(replica)
         self._core.lifecycle.resize(replica, self._recipes[replica].holding, self._clock(), is_for_next=is_for_next)
-
-    def shed_memory(self, replica: Replica) -> None:
-        """Stop a model's server once its running requests have ended. Its queued requests wait for a new server."""
-        residency = self._core.cache.get(replica)
-        if residency is None or residency.stage is not Stage.READY or residency.is_fixed:
-            return
-        if self.awaits_turn(replica):  # its next measurement asks again
-            return
-        if residency.is_in_use or self._core.cache.find(replica) is not CacheResult.HIT:
-            self._core.lifecycle.restart_when_free(residency, self._clock(), Cause("restarted", "it was far above the memory budget"))
-        else:
-            self._core.commands.unload(replica, self._clock(), Cause("low_memory"))
-        self._driver.dispatch()
-
-    def discount_download(self, replica: Replica, seconds: float) -> None:
-        """Take time that a starting server spent on other work, such as a download, out of its load time and timeout."""
-        for residency, timeout in self._loading.items():
-            if residency.replica == replica and not timeout.expired():
-                residency.load_started_at += seconds
-                timeout.reschedule((timeout.when() or 0.0) + seconds)
-
-    def set_idle_start(self, replica: Replica, seconds: float) -> None:
-        """Record for how long a starting server has shown no sign of work."""
-        self._idle_starts[replica] = seconds
 
     def set_pools(self, pools: tuple[MemoryPool, ...]) -> None:
         """Pass newly measured host RAM and GPU memory capacities to the recipes and the model cache."""
@@ -294,7 +237,7 @@ class ModelHost:
     async def _run_model(self, residency: Residency, hosted: _HostedModel) -> None:
         """Load the model, wait until the model is unloaded or crashes, then release its memory."""
         try:
-            hosted.model = None if hosted.end.is_set() else await until(hosted.end, self._load(residency, hosted.recipe))
+            hosted.model = None if hosted.end.is_set() else await until(hosted.end, self.loader.load(residency, hosted.recipe))
         except WrongMemoryEstimate as needs:
             self._remove(residency, hosted)
             self._core.lifecycle.requeue(residency, needs.holding, self._clock(), is_retry=needs.is_retry)
@@ -309,7 +252,7 @@ class ModelHost:
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.recipe) if self.gpus is not None and can_sleep else None
             self._recipes.started(residency.replica)
-            self._failed_files.pop(residency.model, None)
+            self.stops.load_succeeded(residency)
             self._changes.load_succeeded(hosted.recipe)
             if residency.is_retry:  # it had its GPUs to itself
                 self._reserve(residency.replica)
@@ -337,8 +280,7 @@ class ModelHost:
         self.history.load_failed(residency, error.why)
         self._changes.load_failed(hosted.recipe.entry, error.why)
         self._remove(residency, hosted)
-        if self._core.cache.has_serving_sibling(residency):
-            self._failed_files[residency.model] = hosted.recipe.facts.versions
+        self.stops.load_failed(residency, hosted.recipe)
         if self._recipes.restart_cause(residency.replica) is None:
             self._core.lifecycle.failed(residency, error, self._clock())
         else:  # its requests wait for the recipe that has replaced this one
@@ -360,139 +302,11 @@ class ModelHost:
         self._recipes.stopped(residency.replica)
         self._driver.dispatch()
 
-    @asynccontextmanager
-    async def _turn(self, residency: Residency, spec: ModelSpec, *, is_start: bool = False) -> AsyncIterator[None]:
-        """Wait until no other model is changing the memory of this model's GPUs. The time of a load or wake (`is_start`) begins then."""
-        cards = residency.footprint.cards if residency.footprint else ()
-        if self._shares_ram and spec.engine in (COMMAND, LLAMA_SERVER) and spec.gpus != 0:
-            cards = (0,)
-        overdue_s = self._core.expected.overdue_start_s(residency) if cards and is_start else None
-        async with self._turns.take(residency, cards, overdue_s):
-            if cards and is_start:
-                residency.load_started_at = self._clock()
-            yield
-
-    def expected_spec(self, recipe: ModelRecipe, cards: tuple[int, ...]) -> ModelSpec:
-        """Return the settings that a model's engine would get for a load on these GPUs, apart from its share of their memory."""
-        return self._host_spec(recipe) if self.gpus is None else self.gpus.on_cards(recipe.spec, cards)
-
-    def _host_spec(self, recipe: ModelRecipe) -> ModelSpec:
-        if self._recipes.machine.hides_gpus or recipe.lacks_gpu:
-            return replace(recipe.spec, gpu_setup=WITHOUT_GPUS)
-        return on_unified_memory(recipe.spec, recipe.allowed_bytes) if self._shares_ram else recipe.spec
-
-    async def _load(self, residency: Residency, recipe: ModelRecipe) -> LoadedModel:
-        if self._sharing is not None and not self._sharing.confirm(residency):  # another worker has just taken the RAM
-            wanted = residency.holding.on(()) if residency.is_retry else recipe.holding
-            raise WrongMemoryEstimate(wanted, is_retry=residency.is_retry)
-        async with self._turn(residency, recipe.spec, is_start=True):
-            return await self._load_now(residency, recipe)
-
-    async def _load_now(self, residency: Residency, recipe: ModelRecipe) -> LoadedModel:
-        started, spec = self._clock(), self._host_spec(recipe)
-        engine = self._engines.get(spec.engine)
-        if engine is None:
-            raise ModelLoadFailed(spec.name, f"this worker has no engine named {spec.engine}")
-        first_line = self.corrections.lines_so_far(residency)
-        watching = asyncio.create_task(self._end_if_hung(residency), name=f"start of {residency.replica}")
-        try:
-            async with asyncio.timeout(self._load_timeout_s) as self._loading[residency]:
-                load = partial(self._load_within_limits, engine, residency, recipe)
-                placed = partial(load, spec) if self.gpus is None else partial(self.gpus.load, residency, recipe, load)
-                model = await self.devices.load(residency, recipe, placed)
-        except SizesExceedLimits as error:
-            self._recipes.set_size_report(recipe, error.report, has_loaded=False)
-            log.info("load_replanned", model=spec.name, reported_bytes=[sum(each) for each in error.report])
-            raise WrongMemoryEstimate(self._recipes[residency.replica].holding, is_retry=False) from error
-        except ModelLoadFailed as error:
-            if self.corrections.failed(residency, first_line):
-                raise WrongMemoryEstimate(self._recipes[residency.replica].holding, is_retry=False) from error
-            raise
-        except TimeoutError:
-            why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(residency.replica)
-            why = watching.result() if watching.done() else why
-            raise ModelLoadFailed(spec.name, why if output is None else output.with_last_lines(why)) from None
-        finally:
-            watching.cancel()
-            del self._loading[residency]
-            self._idle_starts.pop(residency.replica, None)
-        if not self._core.expected.remaining_start(residency, self._clock()).is_overdue:
-            del self._strikes[residency.model]
-        elapsed_s = self._clock() - started
-        self._metrics.load_ended(residency.model, is_ok=True, seconds=elapsed_s)
-        sizes = {"slots": spec.max_parallel, "cache_tokens": _cache_tokens(spec)} if residency.option is not None else {}
-        log.info("model_loaded", **log_fields(residency.replica), elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
-        return model
-
-    async def _end_if_hung(self, residency: Residency) -> str:
-        """Wait until a load seems to hang and another one needs its memory. Then let it time out, and return why."""
-        expected, waiting = self._core.expected, None
-        while waiting is None or self._loading[residency].expired():
-            await asyncio.sleep(HANG_CHECK_S)
-            now, idle_s = self._clock(), self._idle_starts.get(residency.replica, 0.0)
-            if expected.is_hung(residency, now, idle_s=idle_s, strikes=self._strikes[residency.model]):
-                overdue = [each for each in self._loading if expected.remaining_start(each, now).is_overdue]
-                waiting = self._core.cache.held_up_by(residency, overdue, now)
-        self._strikes[residency.model] += 1
-        self._loading[residency].reschedule(0.0)
-        return (
-            f"its start seemed to hang, and was ended after {now - residency.load_started_at:.0f} s because another model needs its memory"
-        )
-
-    async def _load_within_limits(self, engine: Engine, residency: Residency, recipe: ModelRecipe, spec: ModelSpec) -> LoadedModel:
-        """Load a model, unless its engine reports sizes that the free memory cannot hold. Raises SizesExceedLimits then."""
-        cards = residency.footprint.cards if residency.footprint else ()
-        limits = () if residency.is_retry else size_limits(recipe, self._recipes.machine, self._core.cache.budget.unreserved(cards))
-        entry = recipe.entry
-        if downloads_itself(entry):  # a restart has had no preflight, and the server would take the hub's latest commit
-            entry = self.weights.pinned(entry)
-            spec = replace(spec, hub_pin=entry.hub_pin)
-        model = await self._start_server(engine, residency, replace(spec, size_limits=limits) if limits else spec)
-        await self._confirm_weights(residency, entry, model)
-        if isinstance(model, ReportsSizes):
-            self._recipes.set_size_report(recipe, model.size_report, has_loaded=True)
-        return model
-
-    async def _start_server(self, engine: Engine, residency: Residency, spec: ModelSpec) -> LoadedModel:
-        """Start a model's server. Raises WrongMemoryEstimate, with the same memory, if a change beside it may have made it fail."""
-        is_repeat = residency.replica in self._disturbed
-        self._disturbed.discard(residency.replica)
-        try:
-            return await boundary.load(engine, spec)
-        except ModelLoadFailed as error:
-            output = self.logs.get(residency.replica)
-            lines = () if output is None else output.of_last_run()
-            if is_repeat or not residency.has_shared_turn or not any(map(names_memory, (error.why, *lines))):
-                raise
-            self._disturbed.add(residency.replica)
-            log.info("load_repeated", **log_fields(residency.replica), why="another server changed its GPU's memory during its start")
-            raise WrongMemoryEstimate(residency.holding.on(()), is_retry=residency.is_retry) from error
-
-    async def _confirm_weights(self, residency: Residency, entry: ModelSpec, model: LoadedModel) -> None:
-        """Close a model that has just loaded and raise ModelLoadFailed, unless its name stands for these weights."""
-        began_at = self._clock()
-        try:
-            await self.weights.confirm(entry, residency.replica)
-        except BaseException:
-            with suppress(UnloadFailed):
-                await boundary.close(model, entry.name)
-            raise
-        residency.load_started_at += self._clock() - began_at
-
-    def stop_other_weights(self) -> None:
-        """Stop the replicas whose name has come to stand for other weights, once their running requests have ended."""
-        for residency in [each for each in self._core.cache.resident if self.weights.is_outdated(each.replica)]:
-            if residency.stage is Stage.ASLEEP or (residency.stage is Stage.READY and not residency.is_in_use):
-                self.mark_lost(residency, OTHER_WEIGHTS.detail, OTHER_WEIGHTS.reason)
-            elif residency.stage is Stage.READY:
-                self._core.lifecycle.restart_when_free(residency, self._clock(), OTHER_WEIGHTS)
-                self._driver.dispatch()
-
     async def _hold_then_close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> None:
         """Wait until the model must be unloaded or has crashed, then close it. Return once its memory is free, or the worker stops."""
         while True:
-            if (why := await until(hosted.end, self._watch(model, residency))) is not None:
-                self.mark_lost(residency, why)
+            if (why := await until(hosted.end, self._watch.wait_lost(model, residency))) is not None:
+                self.stops.mark_lost(residency, why)
             if residency.awake is not None and await self._sleep_then_wake(residency, hosted, model):
                 continue
             while (failure := await self._close(residency, hosted.spec, model)) is not None and self._tasks is not None:
@@ -508,39 +322,19 @@ class ModelHost:
             else:
                 return
 
-    async def _watch(self, model: LoadedModel, residency: Residency) -> str:
-        """Wait until a ready model is lost, and return why. Meanwhile, follow its server's load and silences."""
-        async with task_scope() as tasks:
-            following = []
-            if isinstance(model, OwnsCache):
-                following.append(tasks.create_task(self.server_loads.follow(model, residency), name=f"load of {residency.replica}"))
-            if isinstance(model, Watched):
-                following.append(tasks.create_task(self._follow_silence(model.watch, residency), name=f"health of {residency.replica}"))
-            why = await boundary.wait_lost(model, residency.model)
-            for task in following:
-                task.cancel()
-        return why
-
-    async def _follow_silence(self, watch: ServerWatch, residency: Residency) -> None:
-        """Until cancelled, keep a replica out of service whenever its server is silent and a sibling serves."""
-        while True:
-            self._core.lifecycle.set_silent(residency, self._clock(), is_silent=watch.is_silent)
-            watch.has_standby = residency.silent_since > 0
-            self._driver.dispatch()
-            await (asyncio.sleep(SILENCE_CHECK_S) if watch.is_silent else watch.wait_silent())
-
     async def _sleep_then_wake(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> bool:
         if self.gpus is None or self._tasks is None:
             return False
         hosted.end = asyncio.Event()
         hosted.sleep = SleepSignals(hosted.end)
-        turn = partial(self._turn, residency, hosted.spec)
+        turn = partial(self._turns.take, residency, hosted.spec)
         sleep = ModelSleep(self._driver, self.gpus, clock=self._clock, timeout_s=self._load_timeout_s, turn=turn)
         return await sleep.sleep_then_wake(residency, model, hosted.sleep, self.history)
 
     async def _close(self, residency: Residency, spec: ModelSpec, model: LoadedModel) -> UnloadFailed | None:
+        timeout_s = None if engine_kind(spec.engine).is_external else CLOSE_TIMEOUT_S
         try:
-            async with self._turn(residency, spec), asyncio.timeout(None if engine_kind(spec.engine).is_external else CLOSE_TIMEOUT_S):
+            async with self._turns.take(residency, spec), asyncio.timeout(timeout_s):
                 close = partial(boundary.close, model, spec.name)
                 await (close() if self.gpus is None else self.gpus.close(residency, close))
         except TimeoutError:

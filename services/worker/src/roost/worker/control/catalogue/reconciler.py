@@ -145,7 +145,7 @@ class Reconciler:
         for sleeper in [each for each in self._core.cache.replicas(name) if each.stage is Stage.ASLEEP]:
             self._recipes.follow(sleeper.replica)
             if (cause := self._recipes.restart_cause(sleeper.replica)) is not None:
-                self._runtime.host.mark_lost(sleeper, cause.detail, cause.reason)
+                self._runtime.host.stops.mark_lost(sleeper, cause.detail, cause.reason)
                 has_dropped = True
         if (name in self._changes.pending and not has_dropped) or self._core.cache.find_any(name) is not CacheResult.COLD_START:
             self._start(name, self._settle_each(name))
@@ -159,10 +159,10 @@ class Reconciler:
                 await self._settle_in_turn(replica)
 
     async def _settle_in_turn(self, replica: Replica) -> None:
-        host = self._runtime.host
-        while host.awaits_turn(replica):  # noqa: ASYNC110 - a request may have restarted a sibling
+        stops = self._runtime.host.stops
+        while stops.awaits_turn(replica):  # noqa: ASYNC110 - a request may have restarted a sibling
             await asyncio.sleep(TURN_CHECK_S)
-        if self._is_on_trial(replica.model) or not host.has_unloadable_files(replica):
+        if self._is_on_trial(replica.model) or not stops.has_unloadable_files(replica):
             await self._settle(replica)
 
     async def _settle(self, replica: Replica) -> None:

@@ -133,7 +133,7 @@ class SpareKeeper:
             cards = held.footprint.cards if held.footprint else ()
         else:
             cards = self._cache.likely_gpus(recipe.holding, time.monotonic())
-        return self._starter.spare_launch(self._host.expected_spec(recipe, cards))
+        return self._starter.spare_launch(self._host.loader.expected_spec(recipe, cards))
 
     def _price(self, spares: Spares, loading: list[str]) -> None:
         """Report the load time from a spare for the models that the idle one suits. A load keeps the price with which it began."""
