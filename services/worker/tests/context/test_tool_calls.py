@@ -226,7 +226,7 @@ def patient(monkeypatch, small_start, space_for_one_agent):
     """Agents' steps count as so long that no wait for a call ends by its limit."""
     monkeypatch.setattr("roost.worker.core.time_estimates.MEDIAN_STEP_S", 1e6)
     monkeypatch.setattr("roost.worker.core.memory.tool_calls.PLAIN_WAIT_S", 1e7)
-    monkeypatch.setattr("roost.worker.execution.attempts.LOGGED_WAIT_S", 0)
+    monkeypatch.setattr("roost.worker.execution.readiness.LOGGED_WAIT_S", 0)
 
 
 def waiting(running):

@@ -1,132 +1,48 @@
-"""Wait until a request is granted, and send it to its model as many times as its response takes.
+"""Send a granted request to its model as many times as its response takes.
 
 It is sent again after each segment of a paused response, and after a rejection that a larger KV cache or a lower limit puts right. In
 between, it may go back to the queue: for a restart, or until other requests have freed some of the cache.
 """
 
-import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from dataclasses import dataclass, replace
-from typing import Final
+from dataclasses import replace
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import (
     EngineFailed,
     HandedOver,
     InvalidField,
-    ModelLoadFailed,
     NotServedHere,
     RoostError,
 )
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
-from roost.cluster.models.auto_size import AutoSize
 from roost.cluster.replica import log_fields
 from roost.flow.stream_events import FinishReason
 from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import HttpChunk
 from roost.worker.context.overflow import exceeded_context, is_cache_full
-from roost.worker.context.request_fit import RequestFit, error_for_client, message_of_response, response_for_client
-from roost.worker.core.cache.residency import Cause
-from roost.worker.core.effects import Effect, Grant, Ready, Reject
-from roost.worker.core.jobs import Holder, Job
+from roost.worker.context.request_fit import error_for_client, message_of_response, response_for_client
+from roost.worker.core.jobs import Job
 from roost.worker.core.memory.options import STEP_TOKENS, CacheNeed
-from roost.worker.core.replicas import restarting_sibling
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
-from roost.worker.engines.adapter_model import AdapterModel
-from roost.worker.engines.interface import Exported, Finished, LoadedModel, Paused, PrefillDone, PrefillProgress, Resume, Stalled
-from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.interface import Exported, Finished, Paused, PrefillDone, PrefillProgress, Resume, Stalled
 from roost.worker.engines.upstream.segments import SegmentedResponse
+from roost.worker.execution.admitted import AdmittedRequest
 from roost.worker.execution.cache_user import JobCacheUser
 from roost.worker.execution.kv_transfer import PendingKvCache
 from roost.worker.execution.preparation import ModelPreparation
+from roost.worker.execution.readiness import ReplicaReadiness
 from roost.worker.execution.stream_recorder import StreamRecorder
+from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.kvcache.admission import AFTER_RESTART, Shortage
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.requests.generation import GenerationEvent, GenerationRequest, StartedEvent
-from roost.worker.requests.progress import RequestProgress
-
-LOGGED_WAIT_S: Final = 1.0
+from roost.worker.requests.generation import GenerationEvent, StartedEvent
 
 log = get_logger()
-
-
-class Waiters:
-    """Holds one future for each request or load command, from its admission to its release."""
-
-    def __init__(self, driver: EffectDriver, *, clock: Callable[[], float]) -> None:
-        self._driver = driver
-        self._core = driver.core
-        self._clock = clock
-        self._waiting: dict[Holder, asyncio.Future[None]] = {}
-        driver.add_observer(self._handle_effect, Grant, Ready, Reject)
-
-    def wait(self, holder: Holder) -> asyncio.Future[None]:
-        """Return a future that resolves when a queued request may run, or when the model of a load command is ready."""
-        future = self._waiting[holder] = asyncio.get_running_loop().create_future()
-        self._driver.dispatch()
-        return future
-
-    def release(self, holder: Holder, *, is_ok: bool = False) -> None:
-        """End a request or load command, and free its slot and its hold on the model."""
-        future = self._waiting.pop(holder)
-        if future.done() and not future.cancelled():
-            future.exception()  # mark the exception as retrieved; its caller is gone
-        self._core.release(holder, self._clock(), is_ok=is_ok)
-        self._driver.dispatch()
-
-    def _handle_effect(self, effect: Effect) -> None:
-        match effect:
-            case Grant(holder) | Ready(holder) if holder in self._waiting:  # nobody waits for the restart of an idle model
-                _resolve(self._waiting[holder])
-            case Reject(holder, error) if holder in self._waiting:
-                future = self._waiting[holder]
-                if not future.done():  # copy a shared load error, so that each waiter gets its own traceback
-                    future.set_exception(ModelLoadFailed(error.name, error.why) if isinstance(error, ModelLoadFailed) else error)
-
-
-def _resolve(waiter: asyncio.Future[None]) -> None:
-    if not waiter.done():
-        waiter.set_result(None)
-
-
-@dataclass(slots=True)
-class AdmittedRequest:
-    """An admitted request. `spec` is the model or adapter that it names, and `adapter` its hold on that adapter."""
-
-    request: GenerationRequest
-    spec: ModelSpec
-    body: UpstreamBody
-    job: Job
-    fit: RequestFit
-    progress: RequestProgress
-    adapter: AdapterModel | None = None
-    resume: Resume | None = None
-    known_fingerprint: str = ""  # to its caller
-    has_begun: bool = False  # an attempt has finished its prefill
-    is_answered: bool = False
-    is_queued: bool = False  # it must wait for another grant
-    is_moving: bool = False  # that grant is another replica's
-    has_left_silence: bool = False  # it has moved off a silent replica, which it may do once
-
-    @property
-    def can_move(self) -> bool:
-        """Whether another replica could run it from the start, unnoticed by its caller."""
-        is_paused = self.resume is not None and self.resume.paused is not None
-        return not (self.has_begun or self.job.has_output or is_paused)
-
-    def release_adapter(self) -> None:
-        if self.adapter is not None:
-            self.adapter.release()
-            self.adapter = None
-
-
-def lacks_adapter_cause(name: str) -> Cause:
-    """Return the cause for restarting a server that cannot add an adapter while it runs."""
-    return Cause("restarted", f"it was started without the adapter {name}")
 
 
 def _cause(job: Job, paused: Paused) -> str:
@@ -159,23 +75,17 @@ class RequestAttempts:
         self._core = driver.core
         self._resizer = driver.core.resizer
         self._host = host
-        self._preparation = preparation
-        self._waiters = waiters
+        self._readiness = ReplicaReadiness(driver, host, preparation, waiters, clock=clock)
         self._metrics = metrics
         self._recorder = StreamRecorder(driver, metrics, clock=clock)
         self._clock = clock
 
-    async def stream(  # noqa: C901, PLR0912, PLR0915 - one loop, because each generator costs every token some CPU
+    async def stream(  # noqa: C901, PLR0912 - one loop, because each generator costs every token some CPU
         self, run: AdmittedRequest, state: PendingKvCache | None
     ) -> AsyncGenerator[GenerationEvent | Exported]:
         """Send a request to its model and yield the response."""
         request, job, progress, recorder = run.request, run.job, run.progress, self._recorder
-        await self._reconcile(run)
-        if job.lease.residency.has_paged_cache:
-            await self._fit_server(run)
-        elif self._resizer.prepare(job, job.lease.need, self._clock()):
-            await self._wait_in_queue(run)
-        model = await self._ready_model(run)
+        model = await self._readiness.first_model(run)
         self._grant(run)
         self._introduce(run)
         run.resume = request.resume
@@ -219,8 +129,7 @@ class RequestAttempts:
                 self._after_cut(run, loaded)
             if run.is_queued:
                 fingerprint = model.fingerprint
-                await (self._wait_in_queue(run) if paused is None else self._wait_for_cache(run, paused))
-                model = await self._ready_model(run)
+                model = await self._readiness.next_model(run, paused)
                 self._check_same_model(run, loaded, difference(fingerprint, model.fingerprint))
                 if not job.has_output or _is_before_output(paused):
                     self._grant(run)
@@ -239,48 +148,6 @@ class RequestAttempts:
             self._metrics.resumed(run.job.model, is_exact=not event.approximate_because)
         is_news = is_resumed or fingerprint != run.known_fingerprint
         return StartedEvent(fingerprint, progress.approximate_because) if is_news else None
-
-    async def _fit_server(self, run: AdmittedRequest) -> None:
-        """Wait until the vLLM or SGLang server that the worker has sized is large enough for a request, as far as it can be."""
-        job = run.job
-        while job.lease.residency.has_paged_cache:
-            if (size := self._size_of(job)) is None:
-                return
-            run.fit.needs_whole_limit |= job.lease.residency.has_cut_response
-            if not job.lease.residency.can_hold(run.fit.doubtful_tokens(size)):  # no server should restart for a wrong estimate
-                run.fit.counted_tokens = await boundary.prompt_tokens(self._host.model_of(job.lease.residency), run.body)
-            job.lease.need = run.fit.paged_need(size)  # more may be known of it now
-            is_too_small = not job.lease.residency.can_hold(job.lease.need.required)
-            has_moved = self._moves_to_larger(run) or (is_too_small and self._joins_restart(run))
-            if not (has_moved or self._core.growth.prepare(job, self._clock())):
-                return
-            await self._wait_in_queue(run)
-
-    def _moves_to_larger(self, run: AdmittedRequest) -> bool:
-        """Queue a request that its server is too small for at a replica that holds it, if need be a new one. Return whether."""
-        job, need = run.job, run.job.lease.need
-        if job.lease.residency.can_hold(need.required) or not run.can_move:
-            return False
-        now = self._clock()
-        replica = self._core.growth.replica_for(job.replica, need, now, may_start=not job.is_background)
-        if replica == job.replica or (larger := self._core.cache.get(replica)) is None:
-            return False
-        self._core.move(job, larger, now)
-        run.is_moving = True
-        return True
-
-    def _size_of(self, job: Job) -> AutoSize | None:
-        """Return the size of a job's server. Its context limit is that of whole GPUs, if they are known to hold less."""
-        recipe = self._preparation.recipes[job.replica]
-        size, whole_context = recipe.spec.auto_size, recipe.facts.findings.whole_context
-        if size is None or (sizing := recipe.sizing) is None:
-            return size
-        if whole_context:
-            tokens = max(whole_context, sizing.most_tokens)
-        else:
-            running = self._host.loaded_spec(job).auto_size or size
-            tokens = sizing.possible_tokens(running.size_bytes, job.lease.residency.stated_tokens)
-        return size._replace(context_limit=min(size.context_limit, tokens))
 
     def _introduce(self, run: AdmittedRequest) -> None:
         """Let the engine's KV cache ask about the request's job."""
@@ -392,7 +259,7 @@ class RequestAttempts:
         run.fit.lacks_memory = False
         if loaded.auto_size is None or not loaded.auto_size.size_bytes or (exceeded := exceeded_context(message)) is None:
             return False
-        need = run.fit.paged_need_after_rejection(self._size_of(run.job) or loaded.auto_size, *exceeded)
+        need = run.fit.paged_need_after_rejection(self._readiness.size_of(run.job) or loaded.auto_size, *exceeded)
         if need is None:
             return False
         run.fit.lacks_memory = not self._core.growth.grow(run.job, need, exceeded[0], self._clock())
@@ -421,75 +288,3 @@ class RequestAttempts:
         run.is_queued = True
         run.is_answered = False
         return True
-
-    # --- the queue and restarts ---
-
-    async def _wait_in_queue(self, run: AdmittedRequest) -> None:
-        run.release_adapter()
-        run.is_queued = False
-        await self._waiters.wait(run.job)
-        if run.is_moving:
-            run.is_moving = False
-            turn = None if run.job.prompt is None else run.job.prompt.turn
-            self._core.begin_turn(run.job, turn, run.request.hashes, self._clock())
-        self._resizer.resumed(run.job, self._clock())
-
-    async def _wait_for_cache(self, run: AdmittedRequest, paused: Paused) -> None:
-        """Wait in the queue for space in the KV cache or for a larger one, and log a wait that a user would notice."""
-        job, shortage, began_at = run.job, paused.shortage, self._clock()
-        tokens = 0 if shortage is None else max(shortage.own_tokens, shortage.all_tokens)
-        lacks_memory = self._resizer.lacks_memory(job, tokens, began_at)
-        await self._wait_in_queue(run)
-        seconds = round(self._clock() - began_at, 1)
-        if seconds >= LOGGED_WAIT_S:
-            log.info("waited_for_kv_cache", model=job.model, request_id=run.request.request_id, seconds=seconds, lacks_memory=lacks_memory)
-
-    async def _reconcile(self, run: AdmittedRequest) -> None:
-        """Restart the request's replica if it does not run by its recipe. Replicas take turns, and a sibling serves meanwhile."""
-        job = run.job
-        while (cause := self._preparation.restart_cause(job.replica)) is not None and not self._serves_until_turn(job):
-            if not run.can_move or (sibling := self._core.serving_sibling(job)) is None:
-                await self._restart_for(run, cause)
-                return
-            self._core.restart_behind(job, sibling, self._clock(), cause)
-            run.is_moving = True
-            await self._wait_in_queue(run)
-
-    def _serves_until_turn(self, job: Job) -> bool:
-        """Return whether a replica that is due to restart goes on for now, because a sibling is starting or could not load its files."""
-        residency = job.lease.residency
-        must_wait = restarting_sibling(self._core.cache, residency) is not None or self._host.stops.has_unloadable_files(job.replica)
-        return must_wait and residency.is_serving and self._preparation.may_serve_until_turn(job.replica)
-
-    def _joins_restart(self, run: AdmittedRequest) -> bool:
-        """Queue a request that needs a restart at a sibling that is starting anyway, so that its own replica stays up. Return whether."""
-        residency, now = run.job.lease.residency, self._clock()
-        if not (run.can_move and residency.is_serving) or (sibling := self._core.awaited_sibling(residency, now)) is None:
-            return False
-        self._core.move(run.job, sibling, now)
-        run.is_moving = True
-        return True
-
-    async def _ready_model(self, run: AdmittedRequest) -> LoadedModel | AdapterModel:
-        """Return the model or adapter to send a request to, after any restart for the settings, adapter or mode that it needs."""
-        job, recipes = run.job, self._preparation.recipes
-        if recipes.restart_cause(job.replica) is not None:
-            await self._reconcile(run)
-        while True:
-            if job.adapter and run.adapter is None:
-                run.adapter = await self._preparation.adapters.acquire(self._core.catalogue.get(run.spec.name), job.replica)
-                if run.adapter is None:
-                    await self._restart_for(run, lacks_adapter_cause(run.spec.name))
-                    continue
-            if not boundary.has_modes(base := self._host.model(job)) or (embeds := await base.mode_for(run.body)) is None:
-                return run.adapter or self._host.model(job)
-            recipes.set_embeds(job.replica, embeds=embeds)
-            if (cause := recipes.restart_cause(job.replica)) is not None:
-                await self._restart_for(run, cause)
-
-    async def _restart_for(self, run: AdmittedRequest, cause: Cause) -> None:
-        """Restart the request's model with its present recipe, and wait until the request may run again."""
-        run.release_adapter()
-        if not self._joins_restart(run):
-            self._core.restart_for(run.job, self._clock(), cause)
-        await self._wait_in_queue(run)

@@ -14,11 +14,12 @@ from roost.worker.core.cache.residency import Cause
 from roost.worker.core.effects import Grant, ReportChange
 from roost.worker.core.jobs import Job, Preload
 from roost.worker.driver import EffectDriver
-from roost.worker.execution.attempts import Waiters, lacks_adapter_cause
 from roost.worker.execution.pins import SavedPins
 from roost.worker.execution.preparation import ModelPreparation
+from roost.worker.execution.readiness import lacks_adapter_cause
 from roost.worker.execution.restart import Restart
 from roost.worker.execution.runner import RequestRunner
+from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
 

@@ -1,0 +1,175 @@
+"""Get a granted request a replica that can run it: with its present recipe, adapter and mode, and a KV cache that is large enough.
+
+For each restart or move, the request goes back to the queue and waits for another grant.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from roost.cluster.models.auto_size import AutoSize
+from roost.infra.telemetry.logs import get_logger
+from roost.worker.core.cache.residency import Cause
+from roost.worker.core.jobs import Job
+from roost.worker.core.replicas import restarting_sibling
+from roost.worker.driver import EffectDriver
+from roost.worker.engines import boundary
+from roost.worker.engines.adapter_model import AdapterModel
+from roost.worker.engines.interface import LoadedModel, Paused
+from roost.worker.execution.admitted import AdmittedRequest
+from roost.worker.execution.preparation import ModelPreparation
+from roost.worker.execution.waiters import Waiters
+from roost.worker.hosting.model_host import ModelHost
+
+LOGGED_WAIT_S: Final = 1.0
+
+log = get_logger()
+
+
+def lacks_adapter_cause(name: str) -> Cause:
+    """Return the cause for restarting a server that cannot add an adapter while it runs."""
+    return Cause("restarted", f"it was started without the adapter {name}")
+
+
+class ReplicaReadiness:
+    """Restarts, grows or changes a request's replica before each attempt."""
+
+    def __init__(
+        self, driver: EffectDriver, host: ModelHost, preparation: ModelPreparation, waiters: Waiters, *, clock: Callable[[], float]
+    ) -> None:
+        self._core = driver.core
+        self._resizer = driver.core.resizer
+        self._host = host
+        self._preparation = preparation
+        self._waiters = waiters
+        self._clock = clock
+
+    async def first_model(self, run: AdmittedRequest) -> LoadedModel | AdapterModel:
+        """Return the model or adapter for a request's first attempt."""
+        job = run.job
+        await self._reconcile(run)
+        if job.lease.residency.has_paged_cache:
+            await self._fit_server(run)
+        elif self._resizer.prepare(job, job.lease.need, self._clock()):
+            await self._wait_in_queue(run)
+        return await self._ready_model(run)
+
+    async def next_model(self, run: AdmittedRequest, paused: Paused | None) -> LoadedModel | AdapterModel:
+        """Return the model or adapter for a request that an attempt has put back in the queue."""
+        await (self._wait_in_queue(run) if paused is None else self._wait_for_cache(run, paused))
+        return await self._ready_model(run)
+
+    # --- the size of a vLLM or SGLang server ---
+
+    async def _fit_server(self, run: AdmittedRequest) -> None:
+        """Wait until the vLLM or SGLang server that the worker has sized is large enough for a request, as far as it can be."""
+        job = run.job
+        while job.lease.residency.has_paged_cache:
+            if (size := self.size_of(job)) is None:
+                return
+            run.fit.needs_whole_limit |= job.lease.residency.has_cut_response
+            if not job.lease.residency.can_hold(run.fit.doubtful_tokens(size)):  # no server should restart for a wrong estimate
+                run.fit.counted_tokens = await boundary.prompt_tokens(self._host.model_of(job.lease.residency), run.body)
+            job.lease.need = run.fit.paged_need(size)  # more may be known of it now
+            is_too_small = not job.lease.residency.can_hold(job.lease.need.required)
+            has_moved = self._moves_to_larger(run) or (is_too_small and self._joins_restart(run))
+            if not (has_moved or self._core.growth.prepare(job, self._clock())):
+                return
+            await self._wait_in_queue(run)
+
+    def _moves_to_larger(self, run: AdmittedRequest) -> bool:
+        """Queue a request that its server is too small for at a replica that holds it, if need be a new one. Return whether."""
+        job, need = run.job, run.job.lease.need
+        if job.lease.residency.can_hold(need.required) or not run.can_move:
+            return False
+        now = self._clock()
+        replica = self._core.growth.replica_for(job.replica, need, now, may_start=not job.is_background)
+        if replica == job.replica or (larger := self._core.cache.get(replica)) is None:
+            return False
+        self._core.move(job, larger, now)
+        run.is_moving = True
+        return True
+
+    def size_of(self, job: Job) -> AutoSize | None:
+        """Return the size of a job's server. Its context limit is that of whole GPUs, if they are known to hold less."""
+        recipe = self._preparation.recipes[job.replica]
+        size, whole_context = recipe.spec.auto_size, recipe.facts.findings.whole_context
+        if size is None or (sizing := recipe.sizing) is None:
+            return size
+        if whole_context:
+            tokens = max(whole_context, sizing.most_tokens)
+        else:
+            running = self._host.loaded_spec(job).auto_size or size
+            tokens = sizing.possible_tokens(running.size_bytes, job.lease.residency.stated_tokens)
+        return size._replace(context_limit=min(size.context_limit, tokens))
+
+    # --- the queue and restarts ---
+
+    async def _wait_in_queue(self, run: AdmittedRequest) -> None:
+        run.release_adapter()
+        run.is_queued = False
+        await self._waiters.wait(run.job)
+        if run.is_moving:
+            run.is_moving = False
+            turn = None if run.job.prompt is None else run.job.prompt.turn
+            self._core.begin_turn(run.job, turn, run.request.hashes, self._clock())
+        self._resizer.resumed(run.job, self._clock())
+
+    async def _wait_for_cache(self, run: AdmittedRequest, paused: Paused) -> None:
+        """Wait in the queue for space in the KV cache or for a larger one, and log a wait that a user would notice."""
+        job, shortage, began_at = run.job, paused.shortage, self._clock()
+        tokens = 0 if shortage is None else max(shortage.own_tokens, shortage.all_tokens)
+        lacks_memory = self._resizer.lacks_memory(job, tokens, began_at)
+        await self._wait_in_queue(run)
+        seconds = round(self._clock() - began_at, 1)
+        if seconds >= LOGGED_WAIT_S:
+            log.info("waited_for_kv_cache", model=job.model, request_id=run.request.request_id, seconds=seconds, lacks_memory=lacks_memory)
+
+    async def _reconcile(self, run: AdmittedRequest) -> None:
+        """Restart the request's replica if it does not run by its recipe. Replicas take turns, and a sibling serves meanwhile."""
+        job = run.job
+        while (cause := self._preparation.restart_cause(job.replica)) is not None and not self._serves_until_turn(job):
+            if not run.can_move or (sibling := self._core.serving_sibling(job)) is None:
+                await self._restart_for(run, cause)
+                return
+            self._core.restart_behind(job, sibling, self._clock(), cause)
+            run.is_moving = True
+            await self._wait_in_queue(run)
+
+    def _serves_until_turn(self, job: Job) -> bool:
+        """Return whether a replica that is due to restart goes on for now, because a sibling is starting or could not load its files."""
+        residency = job.lease.residency
+        must_wait = restarting_sibling(self._core.cache, residency) is not None or self._host.stops.has_unloadable_files(job.replica)
+        return must_wait and residency.is_serving and self._preparation.may_serve_until_turn(job.replica)
+
+    def _joins_restart(self, run: AdmittedRequest) -> bool:
+        """Queue a request that needs a restart at a sibling that is starting anyway, so that its own replica stays up. Return whether."""
+        residency, now = run.job.lease.residency, self._clock()
+        if not (run.can_move and residency.is_serving) or (sibling := self._core.awaited_sibling(residency, now)) is None:
+            return False
+        self._core.move(run.job, sibling, now)
+        run.is_moving = True
+        return True
+
+    async def _ready_model(self, run: AdmittedRequest) -> LoadedModel | AdapterModel:
+        """Return the model or adapter to send a request to, after any restart for the settings, adapter or mode that it needs."""
+        job, recipes = run.job, self._preparation.recipes
+        if recipes.restart_cause(job.replica) is not None:
+            await self._reconcile(run)
+        while True:
+            if job.adapter and run.adapter is None:
+                run.adapter = await self._preparation.adapters.acquire(self._core.catalogue.get(run.spec.name), job.replica)
+                if run.adapter is None:
+                    await self._restart_for(run, lacks_adapter_cause(run.spec.name))
+                    continue
+            if not boundary.has_modes(base := self._host.model(job)) or (embeds := await base.mode_for(run.body)) is None:
+                return run.adapter or self._host.model(job)
+            recipes.set_embeds(job.replica, embeds=embeds)
+            if (cause := recipes.restart_cause(job.replica)) is not None:
+                await self._restart_for(run, cause)
+
+    async def _restart_for(self, run: AdmittedRequest, cause: Cause) -> None:
+        """Restart the request's model with its present recipe, and wait until the request may run again."""
+        run.release_adapter()
+        if not self._joins_restart(run):
+            self._core.restart_for(run.job, self._clock(), cause)
+        await self._wait_in_queue(run)
