@@ -3,13 +3,28 @@
 import asyncio
 import json
 import random
-import shutil
 from dataclasses import replace
 
 import pytest
 from engine_subjects import needs_xllamacpp
 from forced_pauses import pause_every
-from installed_servers import SEARCH_PATH
+from llama_requests import (
+    CHAT,
+    COMPLETIONS,
+    EXACT,
+    NATIVE,
+    ON_PRESET,
+    PRESET,
+    PROGRAM,
+    WORDS_GRAMMAR,
+    endings_of,
+    events_named,
+    post,
+    prompt_fields,
+    serving,
+    text_of,
+    words,
+)
 from one_call import Token, run_on, text_request
 from recipe_makers import fitted_spec
 from server_worker import worker_with
@@ -22,7 +37,7 @@ from roost.cluster.errors import HandedOver, InvalidField, NotServedHere
 from roost.cluster.prefix import hash_prompt
 from roost.cluster.replica import Replica
 from roost.relay.routes import HttpChunk, HttpRequest
-from roost.relay.sse import DONE, split_events
+from roost.relay.sse import split_events
 from roost.worker.core.cache.residency import Residency
 from roost.worker.engines.server_request import ServerRequest
 from roost.worker.engines.slots import calls, saving
@@ -33,57 +48,6 @@ from roost.worker.recipes import options
 from roost.worker.requests.generation import CompletedEvent, Generated
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
-PROGRAM = shutil.which("llama-server", path=SEARCH_PATH)
-PRESET = f'preset = "llama.cpp"\noptions.program = "{PROGRAM}"'
-ON_PRESET = pytest.param("dense", PRESET, marks=pytest.mark.skipif(not PROGRAM, reason="needs llama-server"), id="preset")
-CHAT, COMPLETIONS, NATIVE = "/v1/chat/completions", "/v1/completions", "/completion"
-# A random model has many near ties, which the rounding of a float16 cache would decide differently in batches of other sizes.
-# Its small heads are also several times faster without flash attention.
-EXACT = 'options = { flash_attn = "off", cache_type_k = "f32", cache_type_v = "f32" }'
-EXACT_PRESET = 'args = ["-fa", "off", "-ctk", "f32", "-ctv", "f32"]'
-WORDS_GRAMMAR = 'root ::= (" " [b-d] [aeiou])+'
-
-
-def serving(folder, kind="dense", keys="", trained=4096):
-    keys = f"{keys}\n{EXACT_PRESET}" if keys else EXACT
-    path = TINY_KINDS[kind](folder / "m.gguf", only_words=True, trained=trained)
-    return worker_with(folder, f'[models.m]\nsource = "path:{path}"\n{keys}\n', memory="2GB", threads=1)
-
-
-def words(count, seed=0):
-    rng = random.Random(seed)
-    return " ".join(rng.choice("bcdfg") + rng.choice("aeiou") for _ in range(count))
-
-
-def prompt_fields(path, text):
-    return {"messages": [{"role": "user", "content": text}]} if path == CHAT else {"prompt": text}
-
-
-async def post(running, path, owner="", **fields):
-    """Return a response's events, or the whole response as the only one, and what the worker has counted."""
-    http = HttpRequest(path, json.dumps(fields).encode(), is_stream=bool(fields.get("stream")))
-    events = [event async for event in run_on(running.runtime, text_request(model="m", http=http, owner=owner))]
-    chunks = [event for event in events if isinstance(event, HttpChunk)]
-    body = b"".join(chunk.body for chunk in chunks)
-    assert [chunk.status for chunk in chunks if chunk.status] == [200], body
-    if not fields.get("stream"):
-        return [json.loads(body)], events[-1]
-    assert body.count(DONE) == (path != NATIVE)
-    return [data for _, data in split_events(body) if data is not None], events[-1]
-
-
-def text_of(results, index=0):
-    choices = [choice for result in results for choice in result.get("choices", [result]) if choice.get("index", 0) == index]
-    holders = [choice.get("delta") or choice.get("message") or choice for choice in choices]
-    return "".join(holder.get("content") or holder.get("text") or "" for holder in holders)
-
-
-def endings_of(results):
-    return [choice["finish_reason"] for result in results for choice in result.get("choices", ()) if choice.get("finish_reason")]
-
-
-def events_named(logs, name):
-    return [line for line in logs if line["event"] == name]
 
 
 async def test_an_unstreamed_response_reports_its_servers_prefill_time(tmp_path):
@@ -324,39 +288,6 @@ async def test_a_response_that_reaches_the_end_of_the_cache_goes_on_in_a_larger_
         with capture_logs() as logs:
             results, completed = await post(running, COMPLETIONS, prompt=words(3000), max_tokens=1500, temperature=0, stream=is_stream)
     assert (len(text_of(results).split()), completed.completion_tokens, len(events_named(logs, "response_paused"))) == (1500, 1500, 1)
-
-
-async def test_text_that_is_withheld_for_a_stop_string_at_a_pause_is_not_lost(tmp_path, short_segments):
-    async with serving(tmp_path) as running:
-        fields = {"prompt": words(50), "max_tokens": 150, "temperature": 0}
-        text = text_of((await post(running, COMPLETIONS, **fields))[0])
-        short_segments()
-        for stream in (False, True):
-            results, _ = await post(running, COMPLETIONS, **fields, stop=[text[3 * 30 : 3 * 44] + "!"], stream=stream)
-            assert text_of(results) == text
-
-
-@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET])
-async def test_a_stream_keeps_last_text_that_could_begin_a_stop_string(tmp_path, kind, keys):
-    greedy = [(path, {"temperature": 0}) for path in (CHAT, COMPLETIONS, NATIVE)]
-    reruns = [(CHAT, SEEDED), (COMPLETIONS, SEEDED), (CHAT, {"temperature": 0, "grammar": WORDS_GRAMMAR})]
-    async with serving(tmp_path, kind, keys) as running:
-        for path, sampling in greedy + reruns:
-            for limit in (1, 20):
-                fields = {**prompt_fields(path, words(20)), **sampling, "max_tokens": limit, "ignore_eos": True}
-                whole, own = await post(running, path, **fields)
-                text = text_of(whole)
-                results, counted = await post(running, path, **fields, stop=[text[-5:] + "!"], stream=True)
-                assert (text_of(results), endings_of(results)) == (text, endings_of(whole)), fields
-                assert (counted.prompt_tokens, counted.completion_tokens) == (own.prompt_tokens, limit), fields
-
-
-async def test_a_stream_that_fills_the_context_keeps_last_text_that_could_begin_a_stop_string(tmp_path):
-    async with serving(tmp_path, trained=256) as running:
-        fields = {"prompt": words(230), "temperature": 0, "ignore_eos": True}
-        text = text_of((await post(running, COMPLETIONS, **fields))[0])
-        results, _ = await post(running, COMPLETIONS, **fields, stop=[text[-5:] + "!"], stream=True)
-    assert (text_of(results), endings_of(results)) == (text, ["length"])
 
 
 async def test_prompts_and_choices_that_do_not_fit_together_take_turns(tmp_path):

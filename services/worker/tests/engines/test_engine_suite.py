@@ -9,17 +9,7 @@ from one_call import generate_on
 
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
-from roost.worker.engines.interface import (
-    Engine,
-    Finished,
-    FinishReason,
-    GeneratedToken,
-    LoadedModel,
-    Paused,
-    PrefillDone,
-    Resume,
-    Sampling,
-)
+from roost.worker.engines.interface import Engine, Finished, FinishReason, GeneratedToken, LoadedModel, PrefillDone, Resume, Sampling
 
 
 async def generate_into(events: asyncio.Queue[object], model: LoadedModel, prompt: str, sampling: Sampling) -> None:
@@ -84,15 +74,10 @@ async def test_text_ends_before_a_stop_string(engine: Engine, subject: Subject) 
 
 
 async def test_an_unmatched_stop_string_removes_no_text(engine: Engine, subject: Subject) -> None:
-    if subject.spec.engine == "openai":
-        pytest.skip("the stream of a llama.cpp server whose slots Roost does not manage is relayed as it is")
     model = await engine.load(subject.spec)
     whole = text_in(await events_of(model, subject.prompt, Sampling(max_tokens=20)))
-    sampling = Sampling(max_tokens=20, stop=(whole[-2:] + "\x00",))
-    events = await events_of(model, subject.prompt, sampling)
-    if isinstance(events[-1], Paused):
-        events += await events_of(model, subject.prompt, sampling, Resume(0, paused=events[-1]))
-    assert text_in(events) == whole
+    held = whole[-2:] + "\x00"
+    assert text_in(await events_of(model, subject.prompt, Sampling(max_tokens=20, stop=(held,)))) == whole
 
 
 async def test_after_a_cancel_the_next_generations_work(engine: Engine, subject: Subject) -> None:

@@ -98,7 +98,9 @@ class ChoicesRerun:
 
     def _strip(self, choice: _Object) -> bool:  # noqa: C901
         """Remove the output that the client already received from `choice`, in place. Return whether any new output remains."""
-        is_new = False
+        index = choice.get("index") or 0
+        # A token whose text is withheld for a stop string has only logprobs.
+        is_new = bool(choice.get("logprobs")) and not any(key[0] == index for key in self._matched)
         for key, parent, name in list(_outputs(choice)):
             text = _as_text(parent[name])
             if key in self._matched:
@@ -115,7 +117,6 @@ class ChoicesRerun:
                     if name not in ("finish_reason", "text"):
                         del parent[name]
             is_new = is_new or bool(text)
-        index = choice.get("index") or 0
         if is_new and (any(key[0] == index for key in self._matched) or (index, "finish_reason") in self._sent.fields):
             raise Diverged
         for key, call in _tool_calls(choice):
@@ -205,10 +206,12 @@ class ChoicesContinuation:
 class EventsRerun:
     """Hides a failover from the client when an Anthropic or Responses API stream is restarted on another worker.
 
-    Drops the events that the client already has, and rewrites the IDs in later events to match the original stream.
+    Drops the events that the client already has, and rewrites the IDs in later events to match the original stream. The fields in
+    `uncompared` may differ too.
     """
 
-    def __init__(self, events: bytes) -> None:
+    def __init__(self, events: bytes, uncompared: frozenset[str] = frozenset()) -> None:
+        self._volatile = _VOLATILE | uncompared
         self._expected = deque(data for _, data in split_events(events) if _is_output(data))
         self._ids: dict[bytes, bytes] = {}
 
@@ -232,7 +235,7 @@ class EventsRerun:
         if isinstance(sent, dict) and isinstance(new, dict):
             for name in sent.keys() | new.keys():
                 old_value, new_value = sent.get(name), new.get(name)
-                if name not in _VOLATILE:
+                if name not in self._volatile:
                     self._compare(old_value, new_value)
                 elif name in _IDS and isinstance(old_value, str) and isinstance(new_value, str) and old_value != new_value:
                     self._ids[json.dumps(new_value).encode()] = json.dumps(old_value).encode()

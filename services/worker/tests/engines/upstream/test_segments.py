@@ -210,3 +210,48 @@ def test_withheld_text_is_generated_again_but_never_as_a_stop_string(stream, dra
     choices = [choice for each in results for choice in each["choices"]]
     assert "".join(choice["delta" if stream else "message"].get("content") or "" for choice in choices) == expected
     assert [choice["finish_reason"] for choice in choices if choice["finish_reason"]] == ["length"]
+
+
+def counted(delta, tokens, reason=None):
+    return event(delta, reason, timings={"cache_n": 0, "prompt_n": 10, "predicted_n": tokens})
+
+
+def ended_with_a_withheld_token(space, *last, **fields):
+    """Return a response of 3 tokens that awaits its tail, and the events that it has passed on."""
+    response = response_to(stop=["\n\n"], **fields)
+    response.begin(space)
+    reads = [event(OPENING), counted({"content": "One"}, 1), *last, counted({}, 3, "length") + DONE]
+    return response, b"".join(response.feed(data, is_end=False) for data in reads)
+
+
+def test_a_tail_also_generates_the_text_that_the_server_has_sent_only_with_its_ending():
+    response, first = ended_with_a_withheld_token(None, event({"content": "<"}))
+    request, second = run_segment(response, 0, [{"content": "<a\n"}], "length")
+    assert (request["messages"][-1]["content"], request["n_predict"]) == ("One", 2)
+    assert deltas_of(events_in(first) + second) == [OPENING, {"content": "One"}, {"content": "<a\n"}, {}]
+
+
+def test_a_tail_that_is_paused_begins_again():
+    response, _ = ended_with_a_withheld_token(space_of(0, can_go_on=False), max_tokens=3)
+    response.begin(space_of(0))
+    assert response.feed(counted({"content": "a"}, 1), is_end=False) == b""
+    response.interrupt()
+    assert (response.is_paused, response.awaits_tail) == (True, False)
+    request, second = run_segment(response, 0, [{"content": "a"}, {"content": "\n"}], "length")
+    assert (request["n_predict"], deltas_of(second)) == (2, [{"content": "a"}, {"content": "\n"}, {}])
+
+
+def test_a_tail_whose_rerun_differs_ends_the_response_at_once_as_the_server_did():
+    response, _ = ended_with_a_withheld_token(None, grammar="root ::= [^.]+")
+    response.begin(None)
+    passed = response.feed(event(OPENING) + counted({"content": "Two"}, 1), is_end=False)
+    assert (deltas_of(events_in(passed)), passed.endswith(DONE), response.is_over, response.broken) == ([{}], True, True, None)
+
+
+def test_a_server_that_does_not_count_each_token_still_streams_with_stop_strings():
+    response = response_to(stop=["\n\n"])
+    response.begin(None)
+    for text in "ab":
+        assert deltas_of(events_in(response.feed(event({"content": text}), is_end=False))) == [{"content": text}]
+    passed = response.feed(counted({}, 2, "length") + DONE, is_end=False)
+    assert (passed.endswith(DONE), response.is_paused) == (True, False)

@@ -14,6 +14,7 @@ from roost.worker.engines.interface import Exported, Finished, KvCache, Paused, 
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.continuation import begun_message
 from roost.worker.engines.upstream.generation_body import GENERATING_PATHS, GenerationBody
+from roost.worker.engines.upstream.queries import DefaultSeed
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.slots import RequestOrigin, SlotLease, SlotPool
@@ -34,6 +35,7 @@ class ServerTraits:
     fingerprint: str
     continues: Continues
     tools: ToolSupport
+    default_seed: DefaultSeed
     slots: SlotPool | None = None  # None if the server assigns them itself
     can_chat: bool = True
     kind: ServerKind = ServerKind.OTHER
@@ -110,16 +112,10 @@ class ServerRequest:
         slots, unmanaged = self._traits.slots, self._traits.unmanaged_cache
         if unmanaged is not None and http.path in _CACHING_PATHS:
             self._may_reuse = unmanaged.admit(origin.owner, cluster_has_had_keys=origin.cluster_has_had_keys)
+        if self._response is None and http.path in GENERATING_PATHS:
+            self._response = await self._new_response(http, resume)
         if slots is None:
             return None
-        if self._response is None and http.path in GENERATING_PATHS:
-            body = GenerationBody(http.path, http.body)
-            can_continue = body.can_continue(resumes_grammars=Continues.CHATS in self._traits.continues)
-            self._response = SegmentedResponse(
-                body, secrets.randbits(31), can_continue=can_continue, is_read_live=http.is_stream, prefers_rerun=http.prefers_rerun
-            )
-            if resume is not None and body.is_chat:
-                self._response.is_failover = (begun_message(body.fields) or {}).get("content") == resume.text
         taken = await slots.take(text, origin, self._response or len(http.body))
         if isinstance(taken, Shortage):
             return taken
@@ -128,6 +124,31 @@ class ServerRequest:
             kv_cache = resume.state.take(self._traits.fingerprint)
             self.has_kv_cache = bool(kv_cache) and await taken.restore(kv_cache)
         return None
+
+    async def _new_response(self, http: HttpRequest, resume: Resume | None) -> SegmentedResponse | None:
+        """Return the state of a response that may take several calls. Without slots, only a stream that may need a tail does."""
+        traits = self._traits
+        has_slots = traits.slots is not None
+        if not (has_slots or (traits.kind is ServerKind.LLAMA_CPP and http.is_stream)):
+            return None
+        body = GenerationBody(http.path, http.body)
+        may_need_tail = body.is_single and body.may_withhold
+        if not (has_slots or may_need_tail):
+            return None
+        can_continue = body.can_continue(resumes_grammars=Continues.CHATS in traits.continues)
+        if body.is_chat and not has_slots:  # nothing checks that the server's template continues it
+            can_continue = False
+        seed = await traits.default_seed.read() if may_need_tail and body.seed is None else None
+        response = SegmentedResponse(
+            body,
+            secrets.randbits(31) if seed is None else seed,
+            can_continue=can_continue,
+            is_read_live=http.is_stream,
+            prefers_rerun=http.prefers_rerun or seed is not None,
+        )
+        if resume is not None and body.is_chat:
+            response.is_failover = (begun_message(body.fields) or {}).get("content") == resume.text
+        return response
 
     @property
     def adapter_fields(self) -> Mapping[str, object]:
@@ -145,13 +166,14 @@ class ServerRequest:
 
     def body_for(self, body: bytes) -> bytes:
         """Return the body to send for the one that the slot was taken for. It names the slot, and begins the response's next segment."""
-        slot = self._slot
+        slot, response = self._slot, self._response
+        added = {} if slot is None else slot.request_fields
         if not self._may_reuse:
-            return join_object({**split_object(body), "cache_prompt": raw(value=False)})
-        if slot is None or not (slot.request_fields or self._response):
+            added = {"cache_prompt": False}
+        if response is None and not added:
             return body
-        fields = split_object(body) if self._response is None else self._response.begin(slot, may_be_damaged=slot.is_restored)
-        return join_object({**fields, **{name: raw(value) for name, value in slot.request_fields.items()}})
+        fields = split_object(body) if response is None else response.begin(slot, may_be_damaged=slot is not None and slot.is_restored)
+        return join_object({**fields, **{name: raw(value) for name, value in added.items()}})
 
     def attach(self, call: Call[Any]) -> None:
         """Take note of the call. One that an earlier attempt has left keeps its own response."""
@@ -169,13 +191,18 @@ class ServerRequest:
     def pause(self) -> Paused | None:
         """Return the event for a call that has ended before its response, or None."""
         response, slot = self._response, self._slot
-        if response is None or slot is None or self._call is None or not response.is_paused:
+        if response is None or self._call is None or not response.is_paused:
             return None
-        if response.has_failed:
+        if slot is not None and response.has_failed:
             log.warning("request_retried", model=self._client.name, was_restored=slot.is_restored)
             slot.distrust()
-        response.starts_tool_call = slot.wants_larger_cache
+        response.starts_tool_call = slot is not None and slot.wants_larger_cache
         return Paused(None, response.context_tokens, response, self._call.parser)
+
+    @property
+    def goes_on_at_once(self) -> bool:
+        """Whether the pause has nothing to do with the worker's memory or queue, so that the next call can follow."""
+        return self._slot is None or (self._response is not None and self._response.awaits_tail)
 
     @property
     def exporter(self) -> Callable[[int], None] | None:

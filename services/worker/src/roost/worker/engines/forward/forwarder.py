@@ -162,8 +162,10 @@ class _Forwarded:
                     if running.is_exporting and (tokens := self._tokens_to_export()) is not None:
                         yield await running.export(tokens)
                         return
-                    if not self._is_stopped and (pause := running.pause()) is not None:
-                        yield pause
+                    if not self._is_stopped and (paused := running.pause()) is not None:
+                        if running.goes_on_at_once:
+                            continue
+                        yield paused
                         return
                     rest = await self._end()
                 paused = None

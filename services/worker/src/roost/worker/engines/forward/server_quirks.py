@@ -161,18 +161,26 @@ def _loses_part_of_messages(request: UpstreamBody) -> bool:
     )
 
 
+def _may_lack_text_of_choices(request: UpstreamBody) -> bool:
+    """Return whether a stream has several choices and stop strings. The worker can recover withheld text only for a single one."""
+    if not request.http.is_stream or request.is_one_generation:
+        return False
+    body = GenerationBody(request.route.path, request.http.body)
+    return body.may_withhold and not body.is_single
+
+
 def relay_for(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> ResponseRelay:
     """Return the relay for the response of the model that was loaded as `spec`.
 
     Raises NotServedHere for choices that llama.cpp cannot generate together, so that the gateway runs each as a request of its own.
     """
     route = request.route
-    if (spec.engine == LLAMA_SERVER or spec.slot_limit or spec.cache_tokens) and route in (CHAT, COMPLETIONS):
-        if request.choices > spec.max_parallel:
-            raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "forward each choice")
-        if request.http.is_stream and request.given("stop") and not GenerationBody(route.path, request.http.body).is_single:
-            raise NotServedHere("a stream of several choices would lack text that could begin a stop string", "forward each choice")
+    has_known_slots = spec.engine == LLAMA_SERVER or spec.slot_limit or spec.cache_tokens
+    if has_known_slots and route in (CHAT, COMPLETIONS) and request.choices > spec.max_parallel:
+        raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "forward each choice")
     if kind is ServerKind.LLAMA_CPP:
+        if route in (CHAT, COMPLETIONS) and _may_lack_text_of_choices(request):
+            raise NotServedHere("a stream of several choices would lack text that could begin a stop string", "forward each choice")
         if route in (CHAT, MESSAGES):
             return (LlamaChatRelay if route is CHAT else LlamaMessagesRelay)(request)
         if route in (LLAMA_COMPLETION, INFILL):

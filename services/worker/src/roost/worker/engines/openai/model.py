@@ -14,7 +14,7 @@ from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_met
 from roost.worker.engines.server_request import ServerTraits
 from roost.worker.engines.upstream.client import ServerOwner, UpstreamClient
 from roost.worker.engines.upstream.pool import ConnectionPool
-from roost.worker.engines.upstream.queries import count_prompt
+from roost.worker.engines.upstream.queries import DefaultSeed, count_prompt
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server, ServerKind
 from roost.worker.engines.upstream.slots import SlotPool
@@ -55,7 +55,8 @@ class OpenAIModel:
         tools = ToolSupport(spec, self._upstream, self._kind)
         fingerprint = fingerprint or f"engine=openai;{WEIGHTS}={server.model}"
         continues = Continues.BOTH if spec.engine == LLAMA_SERVER else CONTINUES_BY_OWNER.get(server.owner, Continues.NOTHING)
-        self._traits = ServerTraits(fingerprint, continues, tools, slots, can_chat, self._kind, unmanaged_cache)
+        seed = DefaultSeed(self._upstream)
+        self._traits = ServerTraits(fingerprint, continues, tools, seed, slots, can_chat, self._kind, unmanaged_cache)
         self._forwarder = Forwarder(spec, self._upstream, self._traits)
 
     @property

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from roost.relay.json_fields import Fields, is_set, split_object, value_of
 from roost.relay.routes import CHAT, COMPLETIONS, INFILL, LLAMA_COMPLETION
-from roost.relay.stream_rules import RANDOM_SEEDS
+from roost.relay.stream_rules import RANDOM_SEEDS, has_long_stop
 from roost.worker.engines.upstream.continuation import begun_message
 
 _ROUTES: Final = {route.path: route for route in (CHAT, COMPLETIONS, LLAMA_COMPLETION, INFILL)}
@@ -59,6 +59,11 @@ class GenerationBody:
     def stop_strings(self) -> list[str]:
         one = value_of(self.fields, "stop", str)
         return [one] if one else value_of(self.fields, "stop", list[str]) or []
+
+    @property
+    def may_withhold(self) -> bool:
+        """Whether llama.cpp may keep back text that could begin a stop string."""
+        return has_long_stop(self.fields)
 
     @property
     def can_stream(self) -> bool:

@@ -1,4 +1,4 @@
-"""Ask a model server about its tokenizer or its chat template, while a request is being prepared."""
+"""Ask a model server about its tokenizer, its chat template or its defaults, while a request is being prepared."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -7,12 +7,15 @@ from typing import Final
 from msgspec import Raw
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.values import table
 from roost.relay.json_fields import Fields, join_object, raw, split_object, value_of
-from roost.relay.routes import CHAT, COMPLETIONS, TOKENIZE, HttpRequest, Route
+from roost.relay.routes import CHAT, COMPLETIONS, TOKENIZE, HttpRequest, Route, Task
+from roost.relay.stream_rules import RANDOM_SEEDS
 from roost.worker.engines.upstream.client import UpstreamClient
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.sse import StreamParser
 
+PROPS: Final = Route("/props", Task.TOKENIZE, method="GET")  # llama.cpp's
 _PROMPT_FIELDS: Final = (
     "prompt",
     "messages",
@@ -38,6 +41,22 @@ async def query(client: UpstreamClient, route: Route, fields: Mapping[str, objec
     with suppress(InvalidField):
         return split_object(response) if status == 200 else {}
     return {}
+
+
+class DefaultSeed:
+    """The seed that a llama.cpp server gives the requests that have none. The first that needs it asks the server."""
+
+    def __init__(self, client: UpstreamClient) -> None:
+        self._client = client
+        self._defaults: Mapping[str, object] | None = None
+
+    async def read(self) -> int | None:
+        """Return the server's `--seed`, or None if it draws one for each request. Raises EngineFailed."""
+        if self._defaults is None:
+            props = await query(self._client, PROPS, None, "seed")
+            self._defaults = table(table(value_of(props, "default_generation_settings", dict)).get("params"))
+        seed = self._defaults.get("seed")
+        return seed if isinstance(seed, int) and seed not in RANDOM_SEEDS else None
 
 
 async def count_prompt(client: UpstreamClient, request: UpstreamBody) -> int:

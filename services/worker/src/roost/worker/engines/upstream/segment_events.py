@@ -12,7 +12,9 @@ _IDENTITY: Final = ("id", "created")
 _PROMPT_TIMINGS: Final = ("cache_n", "prompt_n", "prompt_ms", "prompt_per_token_ms", "prompt_per_second")
 _SUMMED_TIMINGS: Final = ("predicted_ms", "draft_n", "draft_n_accepted")
 _TEXT_FIELDS: Final = ("content", "reasoning_content", "text")
+# A quote inside a JSON string is escaped, so generated text cannot match these.
 _TIMINGS: Final = b',"timings":{'
+ENDINGS: Final = (b'"finish_reason":"', b'"stop":true')
 
 _Object = dict[str, Any]
 
@@ -135,6 +137,16 @@ def is_text(event: bytes) -> bool:
         holders = [data, *choices_of(data), *(table(choice.get("delta")) for choice in choices_of(data))]
         return any(holder.get(name) for holder in holders for name in _TEXT_FIELDS)
     return False
+
+
+def split_at_ending(events: bytes) -> tuple[bytes, bytes]:
+    """Return the events before the first that ends the response, and the rest."""
+    start = 0
+    for event in events.split(b"\n\n"):
+        if any(mark in event for mark in ENDINGS):
+            break
+        start += len(event) + 2
+    return events[:start], events[start:]
 
 
 def counts_at_limit(results: Sequence[_Object]) -> tuple[int, int] | None:

@@ -7,32 +7,16 @@ from roost.cluster.values import table
 from roost.relay.json_fields import Fields, raw, value_of
 from roost.relay.routes import StreamFormat
 from roost.relay.sse import split_events
-from roost.relay.stream_rules import has_long_stop
 from roost.worker.engines.upstream.generation_body import GenerationBody
-from roost.worker.engines.upstream.segment_events import is_text, without_timings
-from roost.worker.engines.upstream.sse import Event, StreamBroken, StreamParser, token_count
+from roost.worker.engines.upstream.segment_events import ENDINGS, is_opening, is_text, without_timings
+from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, token_count
 
 MIN_TIMED_TOKENS: Final = 16  # fewer say little about the server's speed
 CHARACTER_TOKENS: Final = 4  # at most, of one character
 # A quote inside a JSON string is escaped, so generated text cannot match these.
 _CALL: Final = b'"tool_calls":'
-_ENDINGS: Final = (b'"finish_reason":"', b'"stop":true')
+_LOGPROBS: Final = b'"logprobs":{'
 _PROGRESS: Final = b'"prompt_progress":'
-
-
-class _TextCountingParser(StreamParser):
-    """Also keeps `text_tokens`, the count of the last event that had text. That is -1 if it had none, and after a tool call."""
-
-    def __init__(self) -> None:
-        super().__init__(StreamFormat.OPENAI)
-        self.text_tokens = 0
-
-    def _output(self, event: Event, data: bytes) -> bytes:
-        if _CALL in data:
-            self.text_tokens = -1
-        elif is_text(b"data: " + data):
-            self.text_tokens = token_count(table(event.timings).get("predicted_n"))
-        return data
 
 
 class SegmentStream:
@@ -40,9 +24,12 @@ class SegmentStream:
 
     It is also asked for the progress of its prefill, because it notices a closed connection only when it has something to send.
     The client sees neither unless it has asked too. `prompt_tokens` is 0 until the server has said it.
+
+    `may_withhold`: the call has stop strings, so the server may keep the text of its last tokens. It still sends their ids and logprobs.
+    Those must not arrive twice if the tokens are generated again, so `feed` delays all events after the last output that has a count.
     """
 
-    def __init__(self, request: GenerationBody, *, is_counted: bool) -> None:
+    def __init__(self, request: GenerationBody, *, is_counted: bool, may_withhold: bool = False) -> None:
         self.is_counted = is_counted
         self.timings: Mapping[str, Any] | None = None
         self.prefill_timings: Mapping[str, Any] = {}  # of a prefill that is under way
@@ -55,8 +42,10 @@ class SegmentStream:
         self._awaits_text = self._awaits_call = is_counted and request.is_chat
         self._hides_timings = is_counted and not value_of(request.fields, "timings_per_token", bool)
         self._hides_progress = is_counted and not value_of(request.fields, "return_progress", bool)
-        is_end_at_risk = is_counted and request.is_single and has_long_stop(request.fields)
-        self._parser = _TextCountingParser() if is_end_at_risk else StreamParser(StreamFormat.OPENAI)
+        self._may_withhold = may_withhold
+        self._shown_tokens = 0  # at the last output, or -1 if the server has counted none
+        self._delayed: list[bytes] = []
+        self._parser = StreamParser(StreamFormat.OPENAI)
         self._held: list[bytes] = []
 
     @property
@@ -73,10 +62,15 @@ class SegmentStream:
 
     @property
     def withheld_tokens(self) -> int:
-        """The last tokens, whose text the server has kept because it could begin a stop string."""
-        if not isinstance(self._parser, _TextCountingParser) or self._parser.text_tokens < 0 or self.holds_tool_call:
+        """The tokens after the last output, whose text the server may have kept because it could begin a stop string."""
+        if not self._may_withhold or self._shown_tokens < 0:
             return 0
-        return self.output_tokens - self._parser.text_tokens
+        return self.output_tokens - self._shown_tokens
+
+    @property
+    def delayed(self) -> bytes:
+        """The events that `feed` has not returned yet. At the stream's end, they include its ending."""
+        return self._as_asked(b"".join(self._delayed))
 
     def request_fields(self) -> Fields:
         """Return the fields to add to the call's request."""
@@ -97,7 +91,28 @@ class SegmentStream:
             self._find_first_call(events)
         if parser.timings is not self.timings and isinstance(parser.timings, dict):
             self.count(parser.timings)
+        if self._may_withhold:
+            events = self._up_to_last_output(events)
+        return self._as_asked(events)
+
+    def _as_asked(self, events: bytes) -> bytes:
         return without_timings(events) if self._hides_timings else events
+
+    def _up_to_last_output(self, events: bytes) -> bytes:
+        passed = []
+        for event, data in split_events(events):
+            if not self._delayed and data is not None and is_opening(data) and _LOGPROBS not in event:
+                passed.append(event)
+                continue
+            self._delayed.append(event)
+            if data is None or not (_CALL in event or is_text(event)):
+                continue
+            tokens = token_count(table(data.get("timings")).get("predicted_n"))
+            if tokens > 0 or self._shown_tokens <= 0:  # a server that never counts must still stream
+                self._shown_tokens = tokens
+                passed += self._delayed
+                self._delayed = []
+        return b"".join(passed)
 
     def count(self, timings: Mapping[str, Any]) -> None:
         """Take llama.cpp's latest timings."""
@@ -146,7 +161,7 @@ class SegmentStream:
 
     def split(self, events: bytes, *, passes_calls: bool) -> bytes:
         """Return the events that may be passed on. Hold back the rest: all from the response's ending, or from a tool call."""
-        marks = _ENDINGS if passes_calls else (_CALL, *_ENDINGS)
+        marks = ENDINGS if passes_calls else (_CALL, *ENDINGS)
         if self._held:
             return self.hold_all(events)
         if not any(mark in events for mark in marks):

@@ -8,8 +8,7 @@ must grow, goes on as after a failover:
 - A *rerun* starts again with the same seed, and must repeat what the client has received. It is for a request with its own seed, which
   is continued only if the rerun differs. It is also the last resort for what cannot be continued, which then ends where it was paused.
 
-At a limit, llama.cpp's stream lacks its last tokens if they could begin a stop string. A further segment, the *tail*, generates them again
-without the stop strings.
+A stream that ends at a limit with stop strings may need one more segment, its `Tail`, which is also a continuation or a rerun.
 """
 
 from collections.abc import Mapping
@@ -23,7 +22,7 @@ from roost.cluster.worker_state import PromptCacheMiss
 from roost.relay.json_fields import Fields, raw, value_of
 from roost.relay.splice import ChoicesRerun, Diverged, EventsRerun, SentChoices, Splice
 from roost.relay.sse import split_events, write_event
-from roost.relay.stream_rules import SentLog, has_long_stop
+from roost.relay.stream_rules import SentLog
 from roost.worker.conversations.returns import ConversationUse
 from roost.worker.engines.seeds import token_seed
 from roost.worker.engines.upstream.continuation import continue_chat, continue_prompt
@@ -32,6 +31,7 @@ from roost.worker.engines.upstream.generation_body import LIMIT_FIELDS, Generati
 from roost.worker.engines.upstream.segment_events import Totals, counts_at_limit, is_opening, is_text, text_of_events
 from roost.worker.engines.upstream.segment_stream import SegmentStream
 from roost.worker.engines.upstream.sse import StreamBroken
+from roost.worker.engines.upstream.tail import Tail
 from roost.worker.engines.upstream.whole_response import WholeResponse
 from roost.worker.kvcache.admission import Allowance, Recovery
 
@@ -42,6 +42,8 @@ TEMPLATE_TOKENS: Final = 16  # that a chat template may put around the output so
 _SHARED_ERRORS: Final = ("Context size has been exceeded", "Invalid input batch", "failed to process speculative batch")
 _CONTEXT_SLACK: Final = 2  # llama.cpp ends a response this many tokens before its context's end, at most
 _UNLIMITED: Final = Allowance(0, 0)
+# A native event's `tokens` show whether a rerun is the same. Its text also depends on the stop strings, and its logprobs on rounding.
+_UNCOMPARED_NATIVE_FIELDS: Final = frozenset({"content", "completion_probabilities"})
 
 
 class CallSpace(Protocol):
@@ -86,6 +88,7 @@ class SegmentedResponse:
         self.began_with_text = False  # its first token was text, with no tag before it
         self.is_failover = False  # the request is a chat whose last message is what another worker has generated
         self.is_paused = False
+        self.awaits_tail = False  # the pause is only for the call that generates its tail
         self.is_over = False  # it has ended, whether or not its segment has
         self.has_failed = False  # the pause is for an error
         self.broken: StreamBroken | None = None  # an error to pass on
@@ -103,7 +106,7 @@ class SegmentedResponse:
         self._ending = b""  # the events with which the last segment would have ended the response
         self._retries = 0
         self._is_first = True
-        self._is_tail = False
+        self._tail: Tail | None = None
         self._may_be_damaged = False
         self._space: CallSpace | None = None
         self._allowance = _UNLIMITED
@@ -158,7 +161,8 @@ class SegmentedResponse:
     @property
     def tokens_left(self) -> int:
         """The limit for the rest of the response, or 0 if there is none."""
-        return max(1, self.request.max_tokens - self.kept_tokens) if self.request.max_tokens else 0
+        limit = self.request.max_tokens if self._tail is None else self._tail.tokens
+        return max(1, limit - self.kept_tokens) if limit else 0
 
     def prompt_fields(self) -> Fields:
         """Return the fields of the next segment's request, apart from its limit and seed."""
@@ -183,7 +187,7 @@ class SegmentedResponse:
         output_tokens = prompt_tokens - self._totals.prompt_tokens
         if output_tokens > MAX_INFLATION * self.kept_tokens + TEMPLATE_TOKENS and not self.has_sent:
             self.start_over()
-        elif self.request.has_tools or self.request.stop_strings:
+        elif self._tail is None and (self.request.has_tools or self.request.stop_strings):
             self.kept_tokens = max(0, min(self.kept_tokens, output_tokens))
 
     def record_prefix(self, timings: Mapping[str, Any]) -> None:
@@ -197,42 +201,51 @@ class SegmentedResponse:
         self._content = self._reasoning = ""
         self.kept_tokens = 0
         self.prompt_tokens = None
-        if self._joined is not None:
+        if self._joined is not None and self._tail is None:
             self._joined, self._sent = WholeResponse(self.request), SentLog()
-            self._is_tail = False
 
-    def begin(self, space: CallSpace, *, may_be_damaged: bool = False) -> Fields:  # noqa: C901
-        """Begin a segment, and return the fields of its request. `may_be_damaged`: its KV cache is from a file, so errors are retried."""
-        request, allowance = self.request, space.allowance
+    def begin(self, space: CallSpace | None, *, may_be_damaged: bool = False) -> Fields:
+        """Begin a segment, and return the fields of its request.
+
+        `space` is None if the server manages its KV cache itself. `may_be_damaged`: that is from a file, so errors are retried.
+        """
+        request = self.request
+        allowance = _UNLIMITED if space is None else space.allowance
         self._space, self._allowance = space, allowance
         self._may_be_damaged = may_be_damaged
         if allowance.is_watched and not request.is_stream and self._joined is None:
             self._joined = WholeResponse(request)
-        may_need_tail = request.is_stream and has_long_stop(request.fields)
-        self._stream = SegmentStream(request, is_counted=allowance.is_watched or self._joined is not None or may_need_tail)
+        is_streamed = request.is_stream or self._joined is not None
+        may_withhold = is_streamed and request.is_single and self._tail is None and request.may_withhold
+        is_counted = allowance.is_watched or self._joined is not None or may_withhold or self._tail is not None
+        self._stream = SegmentStream(request, is_counted=is_counted, may_withhold=may_withhold)
         self._has_call_space = not allowance.is_watched and allowance.is_last
         self._rerun = None
-        self.is_paused = self.has_failed = self.starts_tool_call = False
+        self.is_paused = self.awaits_tail = self.has_failed = self.starts_tool_call = False
         if self._sent and not self.continued_text:
             sent = b"".join(event for event, data in split_events(self._sent.read()) if data is None or not is_opening(data))
-            self._rerun = EventsRerun(sent) if request.is_native else ChoicesRerun(SentChoices(sent))
-        elif not self._is_tail:
+            self._rerun = EventsRerun(sent, _UNCOMPARED_NATIVE_FIELDS) if request.is_native else ChoicesRerun(SentChoices(sent))
+        else:
             self._ending = b""
+        if self._seed is None and (is_counted or not allowance.is_last):
+            self._seed = self._own_seed
+        return self._segment_fields()
 
+    def _segment_fields(self) -> Fields:
         fields = self.prompt_fields() | self._stream.request_fields()
         if self._joined is not None:
             fields |= {"stream": raw(True), "stream_options": raw({"include_usage": True})}
-        if self._is_tail:
+        if self._tail is not None:
             del fields["stop"]
-        if self._seed is None and (self._stream.is_counted or not allowance.is_last):
-            self._seed = self._own_seed
-        if self._seed is not None and self._seed != request.seed:
+        if self._seed is not None and self._seed != self.request.seed:
             fields["seed"] = raw(self._seed)
         if self._seed is not None and self.kept_tokens:  # or it would draw the same random numbers again
             fields["seed"] = raw(token_seed(self._seed, self.kept_tokens))
-        if self._prefers_rerun and self._totals.was_mostly_computed:  # a cached prompt is rounded differently
+        must_repeat = self._prefers_rerun or (self._tail is not None and not self.continued_text)
+        if must_repeat and self._totals.was_mostly_computed:  # a cached prompt is rounded differently
             fields["cache_prompt"] = raw(False)
-        limit = allowance.max_tokens or (self.tokens_left if self.kept_tokens else 0)
+        has_other_limit = self.kept_tokens or self._tail is not None
+        limit = self._allowance.max_tokens or (self.tokens_left if has_other_limit else 0)
         if limit:
             fields = {name: value for name, value in fields.items() if name not in LIMIT_FIELDS}
             fields["n_predict"] = raw(limit)
@@ -251,7 +264,7 @@ class SegmentedResponse:
         if self._space is not None and stream.prompt_tokens and self._allowance.is_watched:
             self._space.record_progress(stream.prompt_tokens, stream.output_tokens, stream.tokens_per_s)
         try:
-            passed = self._pass_or_hold(events if self._is_unchanged else self._rewritten(events))
+            passed = self._pass_or_hold(self._rewritten(events))
             if stream.broken:
                 self._stream_failed(stream.broken)
             elif is_end or stream.is_over:
@@ -260,6 +273,8 @@ class SegmentedResponse:
             if self._prefers_rerun and self._can_continue:
                 self._continue_instead()
                 return b""
+            if self._tail is not None:
+                return self._end_tail(self._tail, b"")
             self.is_over = True
             if not self._ending:
                 self.broken = StreamBroken("the KV cache could not hold the response, and a rerun produced different output")
@@ -282,6 +297,8 @@ class SegmentedResponse:
 
     def _rewritten(self, events: bytes) -> bytes:
         """Make a later segment's events those of the whole response."""
+        if self._is_unchanged:
+            return events
         kept = []
         for event, data in split_events(events):
             if data is None:
@@ -295,8 +312,8 @@ class SegmentedResponse:
         stream = self._stream
         if not self.request.is_single:  # only a rerun that nobody has seen the start of can help it
             return self._send(events) if self._is_read_live else stream.hold_all(events)
-        if self._is_tail:
-            return stream.hold_all(events)
+        if self._tail is not None:
+            return stream.hold_all(events if self._rerun is None else self._rerun.filter(events))
         if self._allowance.is_last and not stream.is_counted:
             return self._send(events)
         passed = stream.split(events, passes_calls=self._has_call_space and self._joined is None)
@@ -321,42 +338,51 @@ class SegmentedResponse:
         return b""
 
     def _end_stream(self) -> bytes:
-        held = self._stream.held
-        results = [data for _, data in split_events(held) if data is not None]
+        stream = self._stream
+        if self._tail is not None:
+            if self._rerun is not None:
+                self._rerun.check_complete()
+            return self._end_tail(self._tail, stream.take_held())
+        delayed = self._rewritten(stream.delayed)
+        last_events = stream.held + delayed
+        results = [data for _, data in split_events(last_events) if data is not None]
         if self._must_go_on(results):
             with suppress(Diverged):  # it has not come as far as the last segment
-                self._ending = held if self._rerun is None else self._rerun.filter(held)
+                self._ending = last_events if self._rerun is None else self._rerun.filter(last_events)
             self._pause_stream()
             return b""
-        lacks_end = not self._is_tail and self._stream.withheld_tokens > 0 and counts_at_limit(results) is not None
-        if lacks_end and (self._can_continue or self._joined is None):
-            return self._pause_for_tail(held)
-        held = self._stream.take_held()
-        if self._is_tail and self._has_stop_string(held):  # other tokens were drawn this time
-            held, self._rerun, self.is_over = self._ending, None, True
-        passed = self._send(held)
+        if stream.withheld_tokens and counts_at_limit(results) is not None:
+            return self._pause_for_tail(delayed)
+        return self._finish(stream.take_held() + delayed)
+
+    def _finish(self, last_events: bytes) -> bytes:
+        passed = self._send(last_events)
         if self._rerun is not None:
             self._rerun.check_complete()
         if self._joined is not None:
             self.is_over = True
-            self.whole = self._joined.encode(self._content)
+            self.whole = self._joined.encode(self._content if self._tail is None else self._tail.continued_text)
             self.broken = None if self.whole else StreamBroken("the stream ended before the response was complete")
         return passed
 
-    def _pause_for_tail(self, held: bytes) -> bytes:
-        """Pause a segment that has ended with the events `held`, and return those that have text."""
-        events = [event for event, _ in split_events(held)]
-        passed = self._send(b"".join(event for event in events if is_text(event)))
-        self._ending = b"".join(event for event in events if not is_text(event))
-        self._is_tail = True
+    def _pause_for_tail(self, delayed: bytes) -> bytes:
+        """Pause a segment that has ended with the events `delayed`, and return the output before them."""
+        stream = self._stream
+        passed = self._send(stream.take_held())
+        own_events = delayed if self._rerun is None else self._rerun.filter(delayed)
+        self._totals.identify(own_events)
+        self._tail = Tail(self.kept_tokens + stream.output_tokens, own_events, self._content, self.request.stop_strings)
         if value_of(self.request.fields, "temperature", float) == 0 and not self.continued_text:
             self._prefers_rerun = True  # a continuation may split the text into other tokens, and then end differently
-        self._pause_stream(self._stream.withheld_tokens)
+        self._pause()
+        self._keep_sent_text(self._tail.tokens - stream.withheld_tokens)
+        self.awaits_tail = True
         return passed
 
-    def _has_stop_string(self, events: bytes) -> bool:
-        sent = text_of_events(b"".join(event for event, _ in split_events(events) if is_text(event)))
-        return sent is not None and any(stop and stop in sent.reasoning + sent.content for stop in self.request.stop_strings)
+    def _end_tail(self, tail: Tail, generated: bytes) -> bytes:
+        self._rerun = None
+        self.is_over = True
+        return self._finish(tail.last_events(generated))
 
     def _must_go_on(self, results: list[dict[str, Any]]) -> bool:
         """Return whether a segment has ended at the limit of its space rather than the request's, and the next would get more."""
@@ -389,15 +415,18 @@ class SegmentedResponse:
         self._keep_sent_text(self._sent_tokens)
         self.generated_tokens = self.kept_tokens
 
-    def _pause_stream(self, withheld_tokens: int = 0) -> None:
+    def _pause_stream(self) -> None:
         stream = self._stream
         tokens = self.kept_tokens + stream.output_tokens
         self._pause()
+        if self._tail is not None:  # nothing of it has been sent, so it begins again
+            return
         if stream.holds_tool_call and (stream.tokens_before_call or self.kept_tokens):
-            withheld_tokens = stream.output_tokens - stream.tokens_before_call
-        held = stream.take_held()
-        held_tokens = withheld_tokens or sum(map(is_text, held.split(b"\n\n")))
-        self._keep_sent_text(tokens - held_tokens)
+            unsent_tokens = stream.output_tokens - stream.tokens_before_call
+        else:
+            unsent_tokens = stream.withheld_tokens + sum(map(is_text, stream.held.split(b"\n\n")))
+        stream.take_held()
+        self._keep_sent_text(tokens - unsent_tokens)
 
     def _keep_sent_text(self, tokens: int | None) -> None:
         """Have the next segment continue or repeat what the client has. That is `tokens`, or else one for each event."""
@@ -450,6 +479,8 @@ class SegmentedResponse:
 
     def _retries_after(self, message: str) -> bool:
         """Pause the response if an error is not its own fault, and return whether it did."""
+        if self._space is None:  # the worker can make no room on such a server
+            return False
         is_shared = any(phrase in message for phrase in _SHARED_ERRORS)
         if self._retries >= MAX_RETRIES or not (is_shared or (self._may_be_damaged and not is_client_error(message))):
             return False

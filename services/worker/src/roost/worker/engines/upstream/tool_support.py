@@ -8,12 +8,11 @@ from roost.cluster.model_spec import ModelSpec, engine_kind
 from roost.cluster.values import table
 from roost.relay.json_fields import value_of
 from roost.relay.output_fields import Given
-from roost.relay.routes import TOKENIZE, Route, Task
+from roost.relay.routes import TOKENIZE
 from roost.worker.engines.upstream.client import UpstreamClient
-from roost.worker.engines.upstream.queries import query
+from roost.worker.engines.upstream.queries import PROPS, query
 from roost.worker.engines.upstream.server import ServerKind
 
-_PROPS: Final = Route("/props", Task.TOKENIZE, method="GET")
 _CHAT: Final[Mapping[str, object]] = {"messages": [{"role": "user", "content": "Hi"}]}
 _TOOL: Final = {"name": "read", "description": "Read a file.", "parameters": {"type": "object", "properties": {}}}
 _OTHER_MODEL: Final = "use a model that was trained for tools, or give this one a chat template that has them"
@@ -61,7 +60,7 @@ class ToolSupport:
 
     async def _ask(self, request_id: str) -> _TemplateAbilities:
         if self._kind is ServerKind.LLAMA_CPP:  # it builds the grammar of a call from how the template writes an earlier one
-            known = value_of(await query(self._client, _PROPS, None, request_id), "chat_template_caps", dict) or {}
+            known = value_of(await query(self._client, PROPS, None, request_id), "chat_template_caps", dict) or {}
             return _TemplateAbilities(known.get("supports_tools") is not False, known.get("supports_tool_calls") is not False)
         if self._kind is ServerKind.OTHER:
             return _TemplateAbilities()
