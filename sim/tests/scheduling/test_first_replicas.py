@@ -42,9 +42,25 @@ def test_a_spare_replica_gives_way_after_its_running_requests_and_does_not_retur
     overload = rush(1, 0.55 * workers * gpus)
     waits, loads = play([*overload, *newcomer], workers, gpus, plane)
     assert waits[1][0] < LOAD_S + DRAIN_S
-    if (plane, workers) != ("gossip", 2):  # a request that two sidecars have sent back and forth must be served where it is
-        assert waits[1][1] < 1.0
-        assert loads == workers * gpus + 1
+    assert waits[1][1] < 1.0
+    assert loads == workers * gpus + 1
+
+
+@pytest.mark.parametrize("plane", PLANES)
+@pytest.mark.parametrize(("workers", "gpus"), [(1, 2), (2, 1)])
+def test_a_spare_replica_that_is_still_loading_gives_way_at_once(plane, workers, gpus):
+    overload = [ask for ask in rush(1, 2.0, until_s=36.0) if ask.at_s >= 25.0]
+    waits, loads = play([Ask(0.0, 0, service_s=4.0), *overload, Ask(40.0, 1, service_s=1.0)], workers, gpus, plane)
+    assert waits[1][0] < LOAD_S + 2.0
+    assert loads == 2
+
+
+def test_every_sidecar_keeps_the_place_of_a_model_whose_requests_are_rare():
+    rare = [Ask(at_s, 1, service_s=1.0) for at_s in (0.0, 80.0, 170.0)]
+    overload = [ask for ask in rush(1, 1.2, until_s=160.0) if ask.at_s >= 125.0]
+    waits, loads = play([Ask(0.5, 0, service_s=4.0), *rare, *overload], 2, 1, "gossip")
+    assert waits[1][2] < 1.0
+    assert loads == 2
 
 
 @pytest.mark.parametrize("plane", PLANES)

@@ -76,7 +76,8 @@ class Planner:
             return
         most = worker.queue_depth + worker.state.slots  # the queue may have grown since the report
         for victim in victims:
-            if any(each.node_id != node_id for each in fleet.ready_on(victim.model).values()):
+            holders = [*fleet.ready_on(victim.model).values(), *fleet.loading_on(victim.model).values()]
+            if any(each.node_id != node_id for each in holders):
                 address = worker.record_of(victim).address_of(victim.model)
                 self._emit(RerouteEffect(node_id, address, "its replica gives way to a model that has none", most))
 

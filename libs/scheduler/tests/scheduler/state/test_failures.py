@@ -11,6 +11,7 @@ from placement_cases import Case, worker
 
 from roost.cluster.decision import Decision, PlacementRequest
 from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, NoWorkers
+from roost.cluster.limits import HALF_OPEN_AFTER
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelFailure, WorkerState
 from roost.scheduler import inputs
@@ -20,7 +21,7 @@ from roost.scheduler.effects import ResultEffect
 from roost.scheduler.explain.records import DecisionRecords
 from roost.scheduler.queueing.model_queue import Ticket
 from roost.scheduler.registry import policy_names
-from roost.scheduler.state.failures import HALF_OPEN_AFTER, JITTER, LONGEST_BACKOFF_S, FailureTracker, backoff_s, strikes
+from roost.scheduler.state.failures import JITTER, LONGEST_BACKOFF_S, FailureTracker, backoff_s, strikes
 
 MODEL = "llama-7b"
 

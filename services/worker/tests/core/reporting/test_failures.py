@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, NoCapacity
+from roost.cluster.limits import HALF_OPEN_AFTER
 from roost.cluster.worker_state import MAX_FAILING, MAX_FAILURE_TEXT, NOTHING_FAILS, ModelFailure
-from roost.scheduler.state.failures import HALF_OPEN_AFTER
 from roost.worker.core.reporting.failures import ModelFailures
 
 

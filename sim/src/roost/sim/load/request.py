@@ -6,7 +6,7 @@ from typing import Protocol
 from roost.cluster.conversations import HeldConversation, describe
 from roost.cluster.decision import Decision, Tenant
 from roost.cluster.errors import RoostError
-from roost.cluster.limits import OVERDUE_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
+from roost.cluster.limits import URGENT_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
 from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, TextBytes
 from roost.cluster.replica import Replica
 from roost.flow.flow import Flow
@@ -113,6 +113,6 @@ class SimRequest:
         return self.flow is not None and self.flow.attempt in REROUTE_ATTEMPTS
 
     @property
-    def can_leave_overdue_load(self) -> bool:
-        """Whether a worker may send this request back if its model's load is overdue."""
-        return self.flow is not None and self.flow.attempt in OVERDUE_REROUTE_ATTEMPTS and not self.is_background
+    def can_reroute_urgently(self) -> bool:
+        """Whether a worker may send this request back if its replica is displaced, or its load is overdue."""
+        return self.flow is not None and self.flow.attempt in URGENT_REROUTE_ATTEMPTS and not self.is_background

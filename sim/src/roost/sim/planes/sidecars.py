@@ -13,7 +13,7 @@ from typing import Protocol
 from roost.cluster.rng import Rng
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
 from roost.gossip.core.local_view import ARRIVAL_S, LocalView
-from roost.gossip.core.publishing import DEMAND_EVERY_S, MIN_DEMAND_PER_S, Changes, ModelsInUse, Publisher
+from roost.gossip.core.publishing import DEMAND_EVERY_S, Changes, ModelsInUse, Publisher, rates_to_publish
 from roost.gossip.core.records import load_of, published_status
 from roost.gossip.protocol.config import StateParameters
 from roost.gossip.protocol.counters import Counters
@@ -199,7 +199,7 @@ class DelayedView:
             if now - self._demand_published_at >= DEMAND_EVERY_S:
                 self._demand_published_at = now
                 self._records.broadcast(
-                    self._number, RemoteDemand(state.node_id, tuple(self._demand.local_rates(now, MIN_DEMAND_PER_S).items()))
+                    self._number, RemoteDemand(state.node_id, tuple(rates_to_publish(self._demand, now).items()))
                 )
 
     def local_stream_lost(self, node_id: str) -> None:

@@ -1,12 +1,14 @@
 """Make the servers on a simulated worker's GPUs start, sleep and wake one at a time, as a real worker does."""
 
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from roost.sim.event_queue import EventQueue
 
 
-class _Change(NamedTuple):
+@dataclass(eq=False, frozen=True, slots=True)
+class _Change:
+    server: int
     cards: frozenset[int]
     begin: Callable[[], float]
 
@@ -16,24 +18,32 @@ class CardTurns:
 
     def __init__(self, event_queue: EventQueue) -> None:
         self._event_queue = event_queue
-        self._taken: set[int] = set()
+        self._running: list[_Change] = []
         self._waiting: list[_Change] = []
 
-    def run(self, cards: tuple[int, ...], begin: Callable[[], float]) -> None:
+    def run(self, server: int, cards: tuple[int, ...], begin: Callable[[], float]) -> None:
         """Call `begin` once these GPUs are free. It returns for how many seconds it takes them."""
         if not cards:
             begin()
             return
-        self._waiting.append(_Change(frozenset(cards), begin))
-        self._release(frozenset())
+        self._waiting.append(_Change(server, frozenset(cards), begin))
+        self._begin_next()
 
-    def _release(self, cards: frozenset[int]) -> None:
-        self._taken -= cards
-        awaited: set[int] = set()
+    def stop(self, server: int) -> None:
+        """End the turn of a server that is stopped during its start."""
+        for change in [each for each in self._running if each.server == server]:
+            self._end(change)
+
+    def _end(self, change: _Change) -> None:
+        if change in self._running:
+            self._running.remove(change)
+            self._begin_next()
+
+    def _begin_next(self) -> None:
+        taken = {card for each in self._running for card in each.cards}
         for change in self._waiting.copy():
-            if change.cards.isdisjoint(self._taken | awaited):
+            if change.cards.isdisjoint(taken):
                 self._waiting.remove(change)
-                self._taken |= change.cards
-                self._event_queue.at(self._event_queue.now + change.begin(), self._release, change.cards)
-            else:
-                awaited |= change.cards
+                self._running.append(change)
+                self._event_queue.at(self._event_queue.now + change.begin(), self._end, change)
+            taken |= change.cards

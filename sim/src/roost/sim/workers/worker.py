@@ -233,7 +233,7 @@ class SimWorker:
             self._perform_effects()
             raise
         job.is_unstreamed = req.is_embedding
-        job.can_leave_overdue_load = req.can_leave_overdue_load
+        job.can_reroute_urgently = req.can_reroute_urgently
         job.input_bytes = req.input_bytes
         req.worker, req.job = self, job
         self.active_requests[job] = req
@@ -445,7 +445,7 @@ class SimWorker:
             self.rejected(req, error)
 
     def _start_load(self, residency: Residency) -> None:
-        self._turns.run(residency.cards, partial(self._begin_load, self.core, residency))
+        self._turns.run(residency.key, residency.cards, partial(self._begin_load, self.core, residency))
 
     def _begin_load(self, core: WorkerCore, residency: Residency) -> float:
         """Start a load or a wake-up whose turn on its GPUs has come, and return its duration."""
@@ -465,9 +465,10 @@ class SimWorker:
         if self.disk is not None:
             self.disk.touch(residency.model)
         if residency.awake is None:
+            self._turns.stop(residency.key)
             self.core.lifecycle.closed(residency, self._event_queue.now)
         else:
-            self._turns.run(residency.cards, partial(self._begin_sleep, self.core, residency))
+            self._turns.run(residency.key, residency.cards, partial(self._begin_sleep, self.core, residency))
 
     def _begin_sleep(self, core: WorkerCore, residency: Residency) -> float:
         sleep_s = self._config.storage.sleep_s_of(residency.model, is_first=residency.key not in self._have_slept)

@@ -7,6 +7,7 @@
 
 import math
 from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
 from dataclasses import replace
 
 from roost.cluster.values import value
@@ -49,15 +50,15 @@ class EvictionPrices:
     def usage(self, candidate: Candidate, model: str) -> ModelUsage:
         """Return the model's request rate, its service time on this worker and its replica count.
 
-        Replicas whose context is too short for this worker's prompts are not counted. If its own is too short, the rate is 0.
+        Replicas that cannot take over its requests are not counted. If it is such a replica itself, the rate is 0.
         """
         rate = self._demand.rate(model, self.now)
         replicas = len(self._fleet.ready_on(model))
-        if too_short := self._too_short(candidate, model):
-            if candidate.node_id in too_short:
+        if useless := self._useless(candidate, model):
+            if candidate.place in useless:
                 rate = 0.0
             else:
-                replicas -= sum([each.node_id in too_short for each in self._fleet.ready_on(model).values()])
+                replicas -= len(useless)
         return ModelUsage(rate, self._estimates.model_service_s(candidate, model), replicas)
 
     def cost_s(self, candidate: Candidate, model: str, usage: ModelUsage) -> float:
@@ -132,6 +133,19 @@ class EvictionPrices:
         loss = load.delay(usage.replicas - 1) - load.delay(usage.replicas)
         return loss * self._estimates.disk_load_s(candidate, model) if loss > self._tuning.few_slots_extra_queue else 0.0
 
+    def _useless(self, candidate: Candidate, model: str) -> AbstractSet[str]:
+        """Return the places of the replicas that are too short for this one's prompts, or are stuck while another works.
+
+        Those are ready replicas, and perhaps the candidate itself.
+        """
+        fleet = self._fleet
+        stuck = fleet.stuck.of(model)
+        if stuck and not fleet.working_count(model):
+            stuck = frozenset()
+        if not (too_short := self._too_short(candidate, model)):
+            return stuck
+        return stuck | {each.place for each in (candidate, *fleet.ready_on(model).values()) if each.node_id in too_short}
+
     def _too_short(self, candidate: Candidate, model: str) -> frozenset[str]:
         """Return the workers that cannot take the model's typical prompt, or the mean conversation that this worker holds."""
         contexts = self._fleet.contexts.of(model)
@@ -163,8 +177,8 @@ class EvictionPrices:
         tasks = self._tasks_on(candidate, model)
         if tasks is None:
             return None
-        too_short = self._too_short(candidate, model)
-        if any(place != candidate.place and each.node_id not in too_short for place, each in self._fleet.ready_on(model).items()):
+        useless = self._useless(candidate, model)
+        if any(place != candidate.place and place not in useless for place in self._fleet.ready_on(model)):
             return None
         if not (callers := self._expected_callers(candidate, model, tasks)):
             return None

@@ -3,6 +3,7 @@
 `SurplusMemory` sets free memory aside for models that are not loaded yet. `MemoryClaims` decides who gives way once memory is full.
 """
 
+import enum
 import math
 from collections.abc import Iterator, Sequence
 from heapq import nlargest
@@ -91,6 +92,16 @@ class Displacement(NamedTuple):
     victims: tuple[Replica, ...]
 
 
+class _Use(enum.IntEnum):
+    """What a replica does for its model, the most useful first."""
+
+    WORKING = enum.auto()
+    AWAITED = enum.auto()  # it is loading, and has requests that may be unable to go elsewhere
+    LOADING = enum.auto()
+    STUCK = enum.auto()
+    BLOCKED = enum.auto()  # it is stuck, and its running requests keep it in memory
+
+
 class _Census(NamedTuple):
     """Who uses the cluster's memory. A model's bytes are split evenly between the tenants that use it."""
 
@@ -109,6 +120,7 @@ class MemoryClaims:
     """Ranks the claims to full memory, where prices alone would favour whoever has the most requests.
 
     - A model's first replica comes before another model's spare one. It displaces the spare, and no spare displaces it while it is in use.
+      The first is one that works. A stuck replica, or one that is still loading, gives way before any that serves requests.
     - That holds while there are enough replicas and enough bytes for each model in use to have one. Otherwise the models take turns in any
       case, and would leave a busy one a single replica. Spares then keep up to `spare_replica_share` of all, and prices decide the rest.
       They may also grow to that share while a queue takes much longer than a load, or first replicas that fill the memory would starve it.
@@ -129,8 +141,8 @@ class MemoryClaims:
         self._used_at[model, tenant] = self._eviction.now
 
     def keeps_from_spare(self, model: str) -> bool:
-        """Return whether the model has only one replica, which no spare replica of another model may displace."""
-        if len(self._fleet.ready_on(model)) > 1:
+        """Return whether the model has only one working replica, which no spare replica of another model may displace."""
+        if self._fleet.working_count(model) > 1:
             return False
         census = self._census()
         is_kept = model in census.in_use and self._do_firsts_lead(census, model, census.spares + 1)
@@ -151,7 +163,7 @@ class MemoryClaims:
     def would_evict_model_in_use(self, candidate: Candidate, model: str) -> bool:
         """Return whether loading the model on this worker would take the only replica of a model in use."""
         victims = [each.replica.model for each in self._eviction.predicted_victims(candidate, model) or ()]
-        return any(len(self._fleet.ready_on(name)) <= 1 and name in self._census().in_use for name in victims)
+        return any(self._fleet.working_count(name) <= 1 and name in self._census().in_use for name in victims)
 
     def displacement_for(self, request: PlacementRequest, *, only_spares: bool) -> Displacement | None:
         """Find the cheapest replicas that must give way to the first replica of the request's model. Return None if there are none.
@@ -190,20 +202,34 @@ class MemoryClaims:
         return min([self._eviction.estimates.size_bytes(group.members[0], model) for group in self._fleet.groups_for(model)], default=0)
 
     def _spares_for(self, request: PlacementRequest) -> list[tuple[Candidate, str]]:
-        """Return the replicas beyond each model's first, or beyond its `min_copies`.
+        """Return the replicas beyond each model's first, or beyond its `min_copies`, whose memory the request could have soon.
 
-        Those that stay are chosen by name, so that schedulers which do not yet know of each other's loads cannot take them all.
+        The most useful ones stay. Among equals they are chosen by name, so that schedulers which do not yet know of each other's loads
+        cannot take them all.
         """
         fleet = self._fleet
         spares: list[tuple[Candidate, str]] = []
-        for model in fleet.ready_models():
-            ready = fleet.ready_on(model)
-            if len(ready) > 1:
-                usable = {place: self._could_make_room(each, model, request.model) for place, each in ready.items()}
-                staying_first = sorted([(is_usable, place) for place, is_usable in usable.items()])
-                leaving = staying_first[max(1, fleet.min_replicas(model)) :]
-                spares += [(ready[place], model) for is_usable, place in leaving if is_usable]
+        for model in dict.fromkeys([*fleet.ready_models(), *sorted(self._census().in_use)]):
+            if fleet.replica_count(model) <= 1:
+                continue
+            starting = {place: each for place, each in fleet.loading_on(model).items() if each.state.models[model].size_bytes}
+            holders = {**fleet.ready_on(model), **starting}
+            uses = {place: self._use_of(each, model) for place, each in holders.items()}
+            usable = {place for place, each in holders.items() if self._could_make_room(each, model, request.model)}
+            staying_first = sorted([(use, place in usable, place) for place, use in uses.items()])
+            leaving = staying_first[max(1, fleet.min_replicas(model)) :]
+            spares += [(holders[place], model) for use, is_usable, place in reversed(leaving) if is_usable and use is not _Use.BLOCKED]
         return spares
+
+    def _use_of(self, holder: Candidate, model: str) -> _Use:
+        status = holder.state.models[model]
+        if holder.place in self._fleet.stuck.of(model):
+            return _Use.BLOCKED if status.in_flight else _Use.STUCK
+        if status.is_ready:
+            return _Use.WORKING
+        if status.overdue_s:
+            return _Use.STUCK
+        return _Use.AWAITED if status.queued else _Use.LOADING
 
     def _could_make_room(self, holder: Candidate, held: str, model: str) -> bool:
         """Return whether the worker and the GPUs of a replica of `held` are large enough for `model`."""
@@ -230,7 +256,7 @@ class MemoryClaims:
 
     def _is_of_poorer_tenant(self, model: str, request: PlacementRequest) -> bool:
         tenants = self._census().tenants_of.get(model)
-        if request.tenant is None or tenants is None or len(self._fleet.ready_on(model)) > 1 or self._priority_of(model) < request.priority:
+        if request.tenant is None or tenants is None or self._fleet.working_count(model) > 1 or self._priority_of(model) < request.priority:
             return False
         return max(map(self._share_of, tenants)) < self._share_of(request.tenant)
 
@@ -249,18 +275,21 @@ class MemoryClaims:
             is_able = worker.node_id not in request.excluded and worker.group in self._fleet.groups_for(model)
             if is_able and self._priority_of(held) <= request.priority and (worker in by_worker or len(by_worker) < MAX_HOLDERS):
                 by_worker.setdefault(worker, set()).add(holder.replica_of(held))
-        options: list[tuple[float, str, tuple[Replica, ...]]] = []
+        options: list[tuple[float, bool, str, tuple[Replica, ...]]] = []
         for worker, replicas in by_worker.items():
             if worker.unreported_loads() or self._fleet.loader_on(worker, model) is not worker:
                 continue
+            # Nothing is lost with a replica that serves nobody, and the worker cancels a load at once.
+            useless = {each for each in replicas if self._use_of(worker.record_of(each), each.model) in (_Use.LOADING, _Use.STUCK)}
             allowed = [each for each in eviction.victims(worker) if each.replica in replicas or self._is_unused(each)]
-            for victims in eviction.victims_by_card(worker, model, allowed).values():
-                if victims:
-                    delay_s = math.fsum([each.cost_s for each in victims]) + max([each.evictable_in_s for each in victims])
-                    options.append((delay_s, worker.node_id, tuple([each.replica for each in victims])))
+            allowed.sort(key=lambda each: each.replica not in useless)
+            for victims in filter(None, eviction.victims_by_card(worker, model, allowed).values()):
+                useful = [each for each in victims if each.replica not in useless]
+                delay_s = math.fsum([each.cost_s for each in useful]) + max([each.evictable_in_s for each in useful], default=0.0)
+                options.append((delay_s, bool(useful), worker.node_id, tuple([each.replica for each in victims])))
         if not options:
             return None
-        _, node_id, chosen = min(options)
+        _, _, node_id, chosen = min(options)
         return Displacement(next(each for each in by_worker if each.node_id == node_id), chosen)
 
     def _is_unused(self, victim: Victim) -> bool:

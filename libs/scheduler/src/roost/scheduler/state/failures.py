@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.gpu_status import SKIPPED_FOR_LOST_GPU
+from roost.cluster.limits import HALF_OPEN_AFTER
 from roost.cluster.replica import ModelOrReplica
 from roost.cluster.rng import Rng
 from roost.cluster.worker_state import ModelFailure, WorkerState
@@ -20,7 +21,6 @@ from roost.scheduler.state.lost_gpus import workers_without_gpu
 FIRST_BACKOFF_S: Final = 1.0
 LONGEST_BACKOFF_S: Final = 300.0
 JITTER: Final = 0.25  # share of a backoff; keeps schedulers, and workers that failed together, from retrying in step
-HALF_OPEN_AFTER: Final = 2  # consecutive failed calls; a single failure may be the request's fault
 MAX_SKIPPED_RECORDED: Final = 64  # skipped workers kept per decision record
 
 _MAX_DOUBLINGS: Final = 9  # 2**9 s exceeds LONGEST_BACKOFF_S

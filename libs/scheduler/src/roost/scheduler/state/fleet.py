@@ -25,6 +25,7 @@ from roost.scheduler.state.contexts import Contexts
 from roost.scheduler.state.replica_entries import is_outdated, replica_entry
 from roost.scheduler.state.reported_conversations import ReportedConversations
 from roost.scheduler.state.reservations import Reservations
+from roost.scheduler.state.stuck_replicas import StuckReplicas
 from roost.scheduler.state.vacancies import vacancy_on
 from roost.scheduler.tuning.rules import RuleSwitches
 from roost.scheduler.tuning.values import Tuning
@@ -68,6 +69,7 @@ class Fleet:
         self._view = view
         self.storage = view.storage
         self.conversations = ReportedConversations()
+        self.stuck = StuckReplicas()
         self.first_report_at = math.inf
         self._reservations = reservations
         self.lacking_gpu: dict[str, dict[str, Candidate]] = {}  # by model: the workers that have lost its GPUs
@@ -179,6 +181,10 @@ class Fleet:
         """Count the model's loaded and loading replicas on available workers."""
         return len(self.ready_on(model)) + len(self.loading_on(model))
 
+    def working_count(self, model: str) -> int:
+        """Count the model's loaded replicas that are not stuck."""
+        return len(self.ready_on(model)) - len(self.stuck.of(model))
+
     def has_one_caller(self, model: str) -> bool:
         """Return whether every worker with the model has lately seen one request at a time. False if that is not known."""
         ready, loading = self.ready_on(model), self.loading_on(model)
@@ -278,6 +284,7 @@ class Fleet:
         if self._draining:
             self._draining.pop(node_id, None)
         self._apply_entry(candidate, after, delta)
+        self.stuck.update(node_id, self._candidates.get(node_id))
         if entry.state.shared_ram_id and (entry.state.pinned_bytes or (before is not None and before.state.pinned_bytes)):
             for sibling in list(self._by_shared_ram.get(entry.state.shared_ram_id, _NO_CANDIDATES).values()):
                 if sibling.unpinned_bytes != self._unpinned_bytes(sibling.entry.state):

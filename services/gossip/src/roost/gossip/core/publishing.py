@@ -45,7 +45,7 @@ REPLICA_REQUESTS_EVERY_S = 0.5
 DEMAND_EVERY_S = 2.0  # request rates are averaged over 30 s
 MAX_OTHER_KEYS = MAX_COLD_KEYS - MAX_GOSSIPED - 128  # beside conversations; deleted keys count for a while, and need the rest
 WITHDRAWN_FOR_S = 150.0  # conversations that did not fit are tried again once their tombstones have gone
-MIN_DEMAND_PER_S = 0.01  # about the rate that remains 60 s after a single request
+MIN_DEMAND_REQUESTS = 0.3  # per demand window; more than this remains of a single request while its model counts as in use
 
 
 class ModelsInUse:
@@ -228,7 +228,7 @@ class Publisher:
         self._demand_published_at = now
         published = [key for key in self._published if key.startswith(DEMAND)]
         try:
-            self._apply(self._changes(published, demand_records(demand.local_rates(now, MIN_DEMAND_PER_S))))
+            self._apply(self._changes(published, demand_records(rates_to_publish(demand, now))))
         except StateTooLarge:
             self._counters.count("publish_too_large")
 
@@ -257,6 +257,11 @@ class Publisher:
                 del self._published[key]
             else:
                 self._published[key] = value
+
+
+def rates_to_publish(demand: Demand, now: float) -> Mapping[str, float]:
+    """Return the request rates that other sidecars must know. The window grows with load times, so no fixed rate is small enough."""
+    return demand.local_rates(now, MIN_DEMAND_REQUESTS / demand.window_s)
 
 
 def _has_new_rank(before: Record | None, after: Record) -> bool:

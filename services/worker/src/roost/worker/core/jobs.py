@@ -82,7 +82,7 @@ class Job:
     waiting_since: float = 0.0  # with its time in a scheduler's queue
     granted_at: float | None = None  # when it got a slot
     can_reroute: bool = False
-    can_leave_overdue_load: bool = False  # also without `can_reroute`; the driver sets it
+    can_reroute_urgently: bool = False  # also without `can_reroute`; the driver sets it
     is_counted: bool = False  # as a model cache hit or miss
     deadline: JobDeadline | None = None
     adapter: str = ""
@@ -130,7 +130,7 @@ class Job:
     def record_output(self) -> None:
         """Record that a part of the response exists, so that the job is neither re-routed nor too late if it returns to the queue."""
         self.has_output = True
-        self.can_reroute = self.can_leave_overdue_load = False
+        self.can_reroute = self.can_reroute_urgently = False
         self.deadline = None
 
 

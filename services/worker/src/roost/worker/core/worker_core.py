@@ -326,7 +326,9 @@ class WorkerCore:
         jobs = [job for job in self.jobs() if job.replica in replicas and job.granted_at is None]
         loading = [each for each in self.cache.resident if each.replica in replicas and each.stage is Stage.LOADING]
         overdue = {each.replica for each in loading if self.expected.remaining_start(each, now).is_overdue}
-        waiting = [job for job in jobs if job.can_reroute or (job.replica in overdue and job.can_leave_overdue_load)]
+        # Stale gossip sends requests back to a displaced replica. A single one that stayed would evict its successor.
+        urgent = overdue.union(filter(self.cache.is_displaced, replicas))
+        waiting = [job for job in jobs if job.can_reroute or (job.replica in urgent and job.can_reroute_urgently)]
         rerouted = sorted(waiting, key=lambda job: (self.slots.queue.position(job, now), job.number))[:requests]
         for job in rerouted:
             self._dispatcher.abort(job, HandedOver(self.node_id), now)

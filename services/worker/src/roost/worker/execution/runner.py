@@ -113,7 +113,7 @@ class RequestRunner:
         job.must_finish = request.must_finish
         job.prompt = prompt
         job.is_unstreamed = not request.http.is_stream
-        job.can_leave_overdue_load = request.can_leave_overdue_load and not job.is_background
+        job.can_reroute_urgently = request.can_reroute_urgently and not job.is_background
         job.input_bytes = TextBytes(input_bytes_of(request.http))
         job.has_output = request.is_background and request.generated.tokens > 0
         granted = self._waiters.wait(job)

@@ -7,7 +7,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.conversations import describe
 from roost.cluster.decision import Tenant
 from roost.cluster.errors import InvalidField
-from roost.cluster.limits import GENERATION_ID_BYTES, MAX_WAITED_S, OVERDUE_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
+from roost.cluster.limits import GENERATION_ID_BYTES, MAX_WAITED_S, URGENT_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_worker_name
 from roost.cluster.prefix import NO_HASHES, PromptHashes, check_hashes
 from roost.cluster.replica import MAX_REPLICAS_PER_WORKER, Replica
@@ -148,9 +148,9 @@ class GenerationRequest:
         return self.attempt in REROUTE_ATTEMPTS and self.is_resumable
 
     @property
-    def can_leave_overdue_load(self) -> bool:
-        """Whether the request may be sent to another worker if its model's load here is overdue."""
-        return self.attempt in OVERDUE_REROUTE_ATTEMPTS and self.is_resumable
+    def can_reroute_urgently(self) -> bool:
+        """Whether the request may be sent to another worker if its replica here is displaced, or its load is overdue."""
+        return self.attempt in URGENT_REROUTE_ATTEMPTS and self.is_resumable
 
     @property
     def can_fail_over_on_stall(self) -> bool:

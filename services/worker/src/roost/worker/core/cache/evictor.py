@@ -79,7 +79,9 @@ class Evictor:
                 self._clear_queue(victim, 0 if head is None else head.urgency, effects, now)
             if head is not None and tenant is not None:
                 self._preempt(victim, head, tenant, now)
-            if victim.is_in_use:
+            # A wake ends soon, and the server can then sleep again instead of being stopped.
+            is_waking = victim.stage is Stage.LOADING and victim.awake is not None
+            if victim.is_in_use or (is_waking and victim.replica in named):
                 self._table.set_draining(victim, is_draining=True)
                 draining.add(victim.replica)
             elif victim.stage is not Stage.CLOSING:  # a sleeper may just have given its RAM to another victim
@@ -309,12 +311,17 @@ class Evictor:
         def is_busy(residency: Residency) -> bool:
             return residency.urgency != BACKGROUND if has_priorities else residency.is_in_use
 
+        named = {replica for load in self._table.waiting.values() for replica in load.in_place_of}
+
+        def may_cancel(residency: Residency) -> bool:
+            return residency.replica in named or not is_busy(residency)
+
         candidates = [
             residency
             for residency in self._table.resident.values()
             if residency.size_bytes > 0
             and not residency.is_fixed
-            and (residency.stage in (Stage.READY, Stage.ASLEEP) or (residency.stage is Stage.LOADING and not is_busy(residency)))
+            and (residency.stage in (Stage.READY, Stage.ASLEEP) or (residency.stage is Stage.LOADING and may_cancel(residency)))
         ]
         rank, keeps = self._order.rank, self._keeps
         held = {each for each in candidates if not each.is_draining and self._tasks_of(each.replica, now) is not None}

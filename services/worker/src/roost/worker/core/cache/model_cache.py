@@ -204,13 +204,20 @@ class ModelCache:
             each
             for each in self.resident
             if (each.is_stuck or not (each.stage in (Stage.CLOSING, Stage.ASLEEP) or each.is_draining))
-            and (each.replica not in in_place_of or each.is_fixed or each.stage is not Stage.READY)
+            and (each.replica not in in_place_of or each.is_fixed)
         ]
         if (port := self._table.port_of(replica)) and any(
             (each.port or self._table.port_of(each.replica)) == port for each in (*staying, *self.waiting)
         ):
             return False
         return self.budget.fits_now(Holding(size_bytes, footprint).avoiding(self._table.sibling_cards(replica)), staying, self.waiting)
+
+    def is_displaced(self, replica: Replica) -> bool:
+        """Return whether a model that is here was told to take this replica's place, and the replica is leaving or has left."""
+        resident = self._table.resident.get(replica)
+        if resident is not None and not resident.is_draining and resident.stage in (Stage.LOADING, Stage.READY):
+            return False
+        return any(replica in each.in_place_of for each in (*self.resident, *self.waiting))
 
     def fits_beside_others(self, replica: Replica, wanted: Holding) -> bool:
         """Return whether the model would fit if it restarted, and no other model were evicted."""

@@ -71,7 +71,9 @@ class LoadCommands:
         replica = replica_for(self._cache, spec) if isinstance(name, str) else Replica(spec.name, name.number)
         if replica not in self._cache.replicas_of(spec.name) and not can_start(self._cache, spec, replica):
             raise no_gpu_for_replica(replica)
-        in_place_of = leaving.in_place_of + self._cache.idle_of(leaving.spare_copies)  # a busy model would block all loads until it is idle
+        pinning = {each.replica for each in self._dispatcher.preloads if each.is_pinned}
+        named = tuple([each for each in leaving.in_place_of if each not in pinning])
+        in_place_of = named + self._cache.idle_of(leaving.spare_copies)  # a busy model would block all loads until it is idle
         if leaving.evicts_no_other and not self._cache.fits(replica, spec.memory_bytes, in_place_of, spec.footprint):
             raise NoCapacity(f"the memory planned for {spec.name} is no longer free", PRELOADS_RETRY_S)
         if len(self._dispatcher.preloads) >= MAX_PRELOADS:
@@ -87,12 +89,24 @@ class LoadCommands:
         self._dispatcher.holders[acquired.lease] = preload
         self._dispatcher.preloads.append(preload)
         self._dispatcher.advance(now, acquired.effects)
-        # The load waits only for its victims' running requests, if other replicas can take those that are queued.
-        for victim in filter(None, map(self._cache.get, leaving.in_place_of)):
+        for victim in filter(None, map(self._cache.get, named)):
             if victim.is_draining:
-                self._dispatcher.move_to_siblings(victim, now)
-                self._dispatcher.advance(now)
+                self._hurry_out(victim, spec.name, now)
         return preload
+
+    def _hurry_out(self, victim: Residency, successor: str, now: float) -> None:
+        """Leave a draining replica only its running requests, if its siblings can take the queued ones. Cancel the commands that load it."""
+        is_starting = victim.stage is Stage.LOADING
+        siblings = self._cache.serving(victim.model)
+        needed_tokens = max([lease.need.required for lease in victim.leases], default=0)
+        if is_starting and not all(each.can_hold(needed_tokens) for each in siblings):  # it is no spare to that request
+            return
+        self._dispatcher.move_to_siblings(victim, now)
+        if is_starting:
+            error = NoCapacity(f"the memory of {victim.replica} has gone to {successor}", PRELOADS_RETRY_S)
+            for preload in [each for each in self._dispatcher.preloads if each.lease.residency is victim]:
+                self._dispatcher.abort(preload, error, now)
+        self._dispatcher.advance(now)
 
     def unload(self, name: ModelOrReplica, now: float, cause: Cause | None = None) -> list[Residency]:
         """Start unloading an idle model, even if pinned: all its replicas, or the one that is named. Return their entries.

@@ -5,9 +5,10 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from roost.cluster.errors import EngineFailed, RoostError
+from roost.cluster.limits import HALF_OPEN_AFTER
 from roost.cluster.replica import ModelOrReplica, further_replicas
 from roost.cluster.worker_state import MAX_FAILING, MAX_FAILURE_TEXT, NOTHING_FAILS, ModelFailure
-from roost.scheduler.state.failures import HALF_OPEN_AFTER, JITTER, backoff_s, strikes
+from roost.scheduler.state.failures import JITTER, backoff_s, strikes
 
 NO_FAILURE = ModelFailure()
 
