@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 
 from roost.cluster.decision import PlacementRequest
-from roost.cluster.memory.pools import Footprint
+from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.memory.victims import EvictionOrder
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.replica import Replica
@@ -108,24 +108,26 @@ class EvictionCosts:
             return None
         worker = candidate.host
         wanted = self.estimates.holding(candidate, model).avoiding(avoided)
-        shared_free_bytes = self.shared_ram.free_bytes(worker) if worker.state.shared_ram_id and wanted.host_bytes else None
-        # Evicting a sibling would only move the model to another GPU.
-        others = (each for each in allowed if each.replica.model != model or each.replica.number == candidate.number)
-        return self._expected_memory(worker).victims_for(wanted, others, shared_free_bytes)
+        others = _without_siblings(allowed, candidate, model)
+        return self._expected_memory(worker).victims_for(wanted, others, self._shared_free_bytes(worker, wanted))
 
     def victims_by_card(
         self, candidate: Candidate, model: str, allowed: Sequence[Victim], avoided: tuple[int, ...] = ()
     ) -> dict[int, Sequence[Victim]]:
         """Return `victims_for` for each GPU that could take the model. Unless it needs just one of several, the only key is ANY_CARD."""
-        cards = range(len(candidate.host.unpinned_pools) - 1)
-        footprint = self.estimates.holding(candidate, model).footprint
-        if len(cards) < 2 or footprint is None or footprint.gpus != 1 or footprint.cards:
-            options = {ANY_CARD: avoided}
-        else:
-            usable = [card for card in cards if card not in avoided and card not in footprint.avoided]
-            options = {card: tuple([other for other in cards if other != card]) for card in usable}
-        found = {card: self.victims_for(candidate, model, allowed, others) for card, others in options.items()}
-        return {card: victims for card, victims in found.items() if victims is not None}
+        worker = candidate.host
+        wanted = self.estimates.holding(candidate, model).avoiding(avoided)
+        footprint = wanted.footprint
+        if not worker.has_several_gpus or footprint is None or footprint.gpus != 1 or footprint.cards:
+            victims = self.victims_for(candidate, model, allowed, avoided)
+            return {} if victims is None else {ANY_CARD: victims}
+        if self.shared_ram.evicts_for_replica(candidate, model):
+            return {}
+        others = list(_without_siblings(allowed, candidate, model))
+        return self._expected_memory(worker).victims_by_card(wanted, footprint, others, self._shared_free_bytes(worker, wanted))
+
+    def _shared_free_bytes(self, worker: Candidate, wanted: Holding) -> int | None:
+        return self.shared_ram.free_bytes(worker) if worker.state.shared_ram_id and wanted.host_bytes else None
 
     def named_victims(self, candidate: Candidate, model: str) -> tuple[Replica, ...]:
         """Return the idle replicas that a worker is told to evict first for a load.
@@ -398,6 +400,11 @@ class EvictionCosts:
             evictable_in_s=(1.0 + self._tuning.residency_loads) * self.estimates.full_load_s(record, model),
             busy_slots=usage.busy_slots,
         )
+
+
+def _without_siblings(victims: Iterable[Victim], candidate: Candidate, model: str) -> Iterator[Victim]:
+    """Leave out the model's other replicas. Evicting one would only move the model to another GPU."""
+    return (each for each in victims if each.replica.model != model or each.replica.number == candidate.number)
 
 
 def _order_of(victim: Victim) -> EvictionOrder:

@@ -3,7 +3,7 @@
 Every worker is a `FreeMemory`: a host pool, and a pool for each GPU that it has. Workers choose GPUs and victims with the same class.
 """
 
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from operator import itemgetter
 from typing import NamedTuple
@@ -114,6 +114,28 @@ class ExpectedMemory:
         offered: list[Victim] = []
         eviction = free.eviction_for(wanted, self._holdings(victims, offered))
         return None if eviction is None else [offered[at] for at in eviction.victims]
+
+    def victims_by_card(
+        self, wanted: Holding, footprint: Footprint, victims: Sequence[Victim], shared_free_bytes: int | None
+    ) -> dict[int, Sequence[Victim]]:
+        """Return `victims_for` for each GPU that could take a model that needs one. `footprint` is that of `wanted`."""
+        free = self.free
+        on_card: dict[int, list[Victim]] = {}
+        for victim in victims:
+            held = self.placed.get(victim.replica, victim.holding).footprint
+            for card in () if held is None else held.cards:
+                on_card.setdefault(card, []).append(victim)
+        has_ram = footprint.host_bytes <= free.host and (shared_free_bytes is None or footprint.host_bytes <= shared_free_bytes)
+        found: dict[int, Sequence[Victim]] = {}
+        for card, free_bytes in enumerate(free.cards):
+            if card in footprint.avoided:
+                continue
+            # Other GPUs' models need no look, unless the RAM or the worker's total budget is short too.
+            lacks_only_gpu = has_ram and wanted.size_bytes - free.total <= footprint.gpu_bytes - free_bytes
+            offered = on_card.get(card, ()) if lacks_only_gpu else victims
+            if (chosen := self.victims_for(wanted.on((card,)), offered, shared_free_bytes)) is not None:
+                found[card] = chosen
+        return found
 
     def _holdings(self, victims: Iterable[Victim], offered: list[Victim]) -> Iterator[Holding]:
         """Yield the memory used by each eviction candidate in `victims`, skipping models that are already due to be evicted.

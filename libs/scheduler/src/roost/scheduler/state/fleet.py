@@ -84,7 +84,7 @@ class Fleet:
         self._loading_on: dict[str, dict[str, Candidate]] = {}
         self._listeners: list[FleetListener] = []
         self.is_in_backoff = is_in_backoff  # whether a worker's failures under this name keep it unused
-        self.contexts = Contexts(self.groups_for)
+        self.contexts = Contexts(self.groups_for, self.candidates)
 
     # --- queries ---
 
