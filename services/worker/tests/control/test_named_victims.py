@@ -116,3 +116,16 @@ async def test_the_first_of_two_schedulers_gets_the_free_memory_that_both_saw() 
 def test_invalid_or_too_many_victim_names_are_rejected_by_field(spare: tuple[str, ...]) -> None:
     with pytest.raises(InvalidField, match="spare_copies"):
         victims_from_wire(spare, "spare_copies")
+
+
+async def test_a_command_cancels_the_load_of_a_named_victim() -> None:
+    async with world() as here:
+        await here.runtime.load("a")
+        here.engine.hold_loads()
+        spare = asyncio.create_task(execute_load(here, "b"))
+        await here.until(lambda: here.engine.loads["b"] > 0)
+        first = asyncio.create_task(execute_load(here, "c", "b"))
+        assert await spare == "NO_CAPACITY"
+        await here.until(lambda: here.engine.loads["c"] > 0)
+        here.engine.let_loads()
+        assert (await first, resident(here), here.engine.cancelled_loads) == ("", "ac", ["b"])

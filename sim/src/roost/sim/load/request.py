@@ -6,7 +6,7 @@ from typing import Protocol
 from roost.cluster.conversations import HeldConversation, describe
 from roost.cluster.decision import Decision, Tenant
 from roost.cluster.errors import RoostError
-from roost.cluster.limits import URGENT_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
+from roost.cluster.limits import REROUTE_ATTEMPTS, URGENT_REROUTE_ATTEMPTS
 from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, TextBytes
 from roost.cluster.replica import Replica
 from roost.flow.flow import Flow

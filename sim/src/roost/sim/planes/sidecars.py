@@ -198,9 +198,7 @@ class DelayedView:
             self._schedule_write(replace(state, models=models, outcomes=(), catalogue=catalogue))
             if now - self._demand_published_at >= DEMAND_EVERY_S:
                 self._demand_published_at = now
-                self._records.broadcast(
-                    self._number, RemoteDemand(state.node_id, tuple(rates_to_publish(self._demand, now).items()))
-                )
+                self._records.broadcast(self._number, RemoteDemand(state.node_id, tuple(rates_to_publish(self._demand, now).items())))
 
     def local_stream_lost(self, node_id: str) -> None:
         self._emit(LivenessUpdate(node_id, Liveness.SUSPECT), self._event_queue.now)

@@ -7,7 +7,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.conversations import describe
 from roost.cluster.decision import Tenant
 from roost.cluster.errors import InvalidField
-from roost.cluster.limits import GENERATION_ID_BYTES, MAX_WAITED_S, URGENT_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
+from roost.cluster.limits import GENERATION_ID_BYTES, MAX_WAITED_S, REROUTE_ATTEMPTS, URGENT_REROUTE_ATTEMPTS
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_worker_name
 from roost.cluster.prefix import NO_HASHES, PromptHashes, check_hashes
 from roost.cluster.replica import MAX_REPLICAS_PER_WORKER, Replica

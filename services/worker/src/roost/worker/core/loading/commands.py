@@ -95,7 +95,7 @@ class LoadCommands:
         return preload
 
     def _hurry_out(self, victim: Residency, successor: str, now: float) -> None:
-        """Leave a draining replica only its running requests, if its siblings can take the queued ones. Cancel the commands that load it."""
+        """Move a draining replica's queued requests to its siblings, and cancel the commands that load it."""
         is_starting = victim.stage is Stage.LOADING
         siblings = self._cache.serving(victim.model)
         needed_tokens = max([lease.need.required for lease in victim.leases], default=0)
