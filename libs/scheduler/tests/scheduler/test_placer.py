@@ -275,6 +275,6 @@ def test_a_forgotten_worker_leaves_nothing_behind() -> None:
 def test_an_external_servers_model_is_not_loaded_from_disk() -> None:
     case = Case("expected-wait", [worker(name, catalogue=(CatalogueModel("remote", "openai", 0),)) for name in "ab"])
     assert "connect" in case.decide("remote").reason
-    assert case.placer.estimates.tier_name(case.placer.fleet.get("a"), "remote") == "external"
+    assert case.placer.estimates.loads.tier_name(case.placer.fleet.get("a"), "remote") == "external"
     case.view.apply(worker("a", "remote", sequence=2, catalogue=None), 0.0, is_streamed=True)
-    assert case.placer.estimates.tier_name(case.placer.fleet.get("a"), "remote") == "ready"
+    assert case.placer.estimates.loads.tier_name(case.placer.fleet.get("a"), "remote") == "ready"

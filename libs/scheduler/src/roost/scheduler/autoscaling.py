@@ -35,7 +35,7 @@ class WorkersWanted:
     def update(self, context: PlanContext, now: float) -> int:
         """Sample the request rates and return the highest worker count recommended recently; 0 without traffic, minimums and pins."""
         fleet, demand = context.fleet, context.costs.estimates.demand
-        for_s = context.costs.estimates.duration_s(PEAK_FOR_LOADS, PEAK_FOR_S)
+        for_s = context.costs.estimates.loads.duration_s(PEAK_FOR_LOADS, PEAK_FOR_S)
         rates, workers = demand.local_rates(now, MIN_REQUESTS / demand.window_s), list(fleet.candidates())
         if not workers:
             return self._peak.add(min(1, len(rates)), now, for_s=for_s)

@@ -131,7 +131,7 @@ class GroupRouter:
         if model not in candidate.ready and not is_external(known):
             status = candidate.state.models.get(model)
             is_overdue = status is not None and (status.overdue_s > 0 or status.ready_in_s <= MIN_READY_IN_S)
-            if is_overdue or not placer.estimates.is_load_measured(model):
+            if is_overdue or not placer.estimates.loads.is_load_measured(model):
                 wait_s = max(wait_s, UNKNOWN_LOAD_S)
         if backlog := state.backlog if ahead is None else ahead:
             wait_s += placer.plan_context.costs.backlog_s(candidate, model, backlog)
@@ -157,7 +157,7 @@ class GroupRouter:
         if not isinstance(choice := placer.choose(request), Choice):
             return
         before = self._diverted.get(model)
-        if before is None or now - before.last_at > SUSTAINED_LOADS * placer.estimates.full_load_s(choice.candidate, model):
+        if before is None or now - before.last_at > SUSTAINED_LOADS * placer.estimates.loads.full_load_s(choice.candidate, model):
             before = _Diversions(now, now, 0)
         diverted = self._diverted[model] = _Diversions(before.first_at, now, before.requests + 1)
         is_due = now - diverted.first_at >= self._dispatcher.starvation_deadline_s(model, now)

@@ -292,11 +292,13 @@ class Placer:
         is_ready = model in chosen.ready
         action = Action.SERVE if is_ready else Action.COLD_START
         decision_id = self._count_decision(action, is_join=model in chosen.loading)
-        wait_s = 0.0 if is_ready else self.estimates.full_load_s(chosen, model)
+        wait_s = 0.0 if is_ready else self.estimates.loads.full_load_s(chosen, model)
         why = f"background work: {chosen.node_id} {background_state(self.fleet, chosen, model)}"
         decision = self._decision(decision_id, request, chosen, action, wait_s, why, now)
         if self.records is not None:
-            self.records.record_decision(request, decision, capture_considered({}, chosen, (), model, self.estimates.tier_name), now, ())
+            self.records.record_decision(
+                request, decision, capture_considered({}, chosen, (), model, self.estimates.loads.tier_name), now, ()
+            )
         return decision
 
     def place_on_hidden(self, request: PlacementRequest, last: LastWorker, now: float) -> Decision:
@@ -346,7 +348,7 @@ class Placer:
     def replica_load_s(self, request: PlacementRequest) -> float | None:
         """Return the time to load another replica of the request's model, or None if no worker has it or is loading it."""
         holder = next(iter(self.fleet.ready_on(request.model).values()), None) or self._policy.loading_worker(request)
-        return None if holder is None else self.estimates.replica_load_s(holder, request.model)
+        return None if holder is None else self.estimates.loads.replica_load_s(holder, request.model)
 
     def stands_for_others(self, name: str) -> bool:
         """Return whether the name is an alias or a group."""
@@ -484,7 +486,7 @@ class Placer:
 
     def _considered(self, choice: Choice, model: str) -> list[Considered]:
         others = () if choice.considered else self.fleet.ready_on(model).values()
-        return capture_considered(choice.considered, choice.candidate, others, model, self.estimates.tier_name)
+        return capture_considered(choice.considered, choice.candidate, others, model, self.estimates.loads.tier_name)
 
     # --- ending reservations ---
 

@@ -238,7 +238,7 @@ class CostModel:
         """
         estimates, model = self.estimates, request.model
         estimate = estimates.of(candidate, request, self.eviction.now)
-        adapter_s = estimates.adapter_load_s(candidate, request.adapter) if request.adapter else 0.0
+        adapter_s = estimates.loads.adapter_load_s(candidate, request.adapter) if request.adapter else 0.0
         if self.prospects.has_work(request):
             cost = self._with_work(candidate, request, caches, estimate, adapter_s)
         else:
@@ -317,7 +317,9 @@ class CostModel:
 
     def load_charge_s(self, candidate: Candidate, model: str) -> float:
         """Return the seconds to add to a tenant's fair-share usage for a model load: the load time plus the delay from evictions."""
-        load_s = min(self.estimates.full_load_s(candidate, model), self.estimates.disk_load_s(candidate, model))  # a fetch holds nothing
+        load_s = min(
+            self.estimates.loads.full_load_s(candidate, model), self.estimates.loads.disk_load_s(candidate, model)
+        )  # a fetch holds nothing
         return load_s + self.eviction.forecast_for(candidate, model).eviction_s
 
     def crowding_s(self, candidate: Candidate, model: str, load_s: float, forecast: EvictionForecast) -> float:

@@ -4,9 +4,6 @@
 2. A model that is not ready loads in parallel, once memory is free. Requests already waiting for that load start first.
 3. The wait is the expected maximum of the slot wait and the load time. It exceeds both, because the slot wait is random.
 4. If the model has a concurrency limit, step 1 is also applied to that limit, and the longer wait counts.
-
-The load time depends on the storage tier of the model's weights: a sleeping model wakes, a model on disk loads, and any other is first
-fetched from a peer or the hub. A fetch needs no memory, so it overlaps the wait for memory.
 """
 
 import math
@@ -14,18 +11,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.memory.pools import Holding
-from roost.cluster.model_spec import GGUF_ENGINES, is_external
-from roost.cluster.models.tiers import EXTERNAL, WAKE_BYTES_PER_S, StorageTier
+from roost.cluster.models.tiers import StorageTier
 from roost.cluster.replica import ModelOrReplica, Replica, model_of
-from roost.cluster.tracking.stored_models import has_adapter_loaded, tier_on
 from roost.cluster.tracking.worker_memory import holding_of
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, ReportDelta
 from roost.scheduler.cost.demand import Demand, DemandSnapshot
 from roost.scheduler.cost.grown_sizes import as_large_as_replicas
+from roost.scheduler.cost.load_times import LoadTimes, catalogue_entry
 from roost.scheduler.cost.memory import HeldMemory
 from roost.scheduler.cost.service_times import ServiceTimes
 from roost.scheduler.cost.workloads import Workloads
@@ -71,7 +66,7 @@ class _Load(NamedTuple):
 class WaitEstimator:
     """Estimates how long a request would wait on a worker, from request rates and the service and load times that workers report.
 
-    The callback `ready_on(model)` returns the model's loaded replicas. If there are any, other workers can copy its files from there.
+    The callback `ready_on(model)` returns the model's loaded replicas.
     """
 
     def __init__(self, view: ClusterView, ready_on: Callable[[str], Mapping[str, Candidate]], tuning: Tuning) -> None:
@@ -81,8 +76,7 @@ class WaitEstimator:
         self.demand = Demand(tuning.demand_window_s, tuning=tuning)
         self.services = ServiceTimes(tuning)
         self.workloads = Workloads(tuning, self.runs_locally)
-        self._load_time_s: dict[str, float] = {}
-        self._mean_load_s = 0.0  # over all measured models; 0.0 before the first measurement
+        self.loads = LoadTimes(view, ready_on, self.size_bytes, tuning)
 
     def runs_locally(self, model: str) -> bool:
         """Return whether a model computes on its worker's own hardware, unlike an external server's or a simulated one."""
@@ -109,27 +103,21 @@ class WaitEstimator:
         self.workloads.learn(changed, None if before is None else before.state, None if after is None else after.state)
         for model in models:
             load_s = new.get(model, NEVER_MEASURED).load_time_s
-            has_space = model in self._load_time_s or len(self._load_time_s) < MAX_MODELS
-            if load_s and load_s != old.get(model, NEVER_MEASURED).load_time_s and has_space:
-                self._load_time_s[model] = load_s
+            if load_s and load_s != old.get(model, NEVER_MEASURED).load_time_s:
+                self.loads.record(model, load_s)
                 self._follow_load_times()
 
     def _follow_load_times(self) -> None:
-        """Update the mean load time, and the demand window that is a multiple of it."""
-        self._mean_load_s = math.fsum(self._load_time_s.values()) / max(1, len(self._load_time_s))
-        self.demand.set_window(self.duration_s(self._tuning.demand_window_loads, self._tuning.demand_window_s))
-
-    def duration_s(self, loads: float, at_least_s: float) -> float:
-        """Return `loads` times the mean measured load time, or `at_least_s` if that is longer."""
-        return max(at_least_s, loads * self._mean_load_s)
+        """Update the demand window, which is a multiple of the mean load time."""
+        self.demand.set_window(self.loads.duration_s(self._tuning.demand_window_loads, self._tuning.demand_window_s))
 
     def snapshot(self) -> LearnedSnapshot:
-        return LearnedSnapshot(tuple(self.services.by_model.items()), tuple(self._load_time_s.items()), self.demand.snapshot())
+        return LearnedSnapshot(tuple(self.services.by_model.items()), tuple(self.loads.by_model.items()), self.demand.snapshot())
 
     def restore(self, snapshot: LearnedSnapshot) -> None:
         """Replace the estimated service times, load times and request rates with those of a snapshot."""
         self.services.restore(snapshot.service_time_s)
-        self._load_time_s = dict(snapshot.load_time_s)
+        self.loads.restore(snapshot.load_time_s)
         self._follow_load_times()
         self.demand.restore(snapshot.demand)
 
@@ -257,17 +245,17 @@ class WaitEstimator:
     def _new_load(self, candidate: Candidate, model: str, now: float) -> _Load:
         """Estimate a load that the worker has not begun."""
         memory_s = self._memory_s(candidate, model, now)
-        tier = self.tier(candidate, model)
+        tier = self.loads.tier(candidate, model)
         if tier is _DISK:
-            return _Load(self.disk_load_s(candidate, model) + memory_s, memory_s)
-        fetch_s = self._fetch_s(candidate, model, tier)
+            return _Load(self.loads.disk_load_s(candidate, model) + memory_s, memory_s)
+        fetch_s = self.loads.fetch_s(candidate, model, tier)
         memory_s = max(0.0, memory_s - fetch_s)  # a fetch needs no memory, so it overlaps that wait
-        return _Load(self.full_load_s(candidate, model) + memory_s, memory_s, fetch_s, tier)
+        return _Load(self.loads.full_load_s(candidate, model) + memory_s, memory_s, fetch_s, tier)
 
     def _remaining_load_s(self, candidate: Candidate, status: ModelStatus, now: float) -> float:
         if status.ready_in_s:
             return max(0.0, status.ready_in_s - candidate.entry.age_s(now))
-        return self.full_load_s(candidate, status.name)
+        return self.loads.full_load_s(candidate, status.name)
 
     def _with_slot_wait_s(self, candidate: Candidate, model: str, ready_s: float, *, releases: int) -> float:
         """Return when a model is ready, which takes `ready_s`, and `releases` requests have freed their slots too."""
@@ -316,20 +304,6 @@ class WaitEstimator:
         """Whether any worker has measured a service time yet."""
         return bool(self.services.by_model)
 
-    def is_load_measured(self, model: str) -> bool:
-        """Return whether any worker has measured the model's load time."""
-        return model in self._load_time_s
-
-    def is_load_confirmed(self, candidate: Candidate, model: str) -> bool:
-        """Return whether several loads agree on their time: this worker's, or another's if it has had none.
-
-        A first start may be many times slower than the next.
-        """
-        timings = [candidate.state.timings.get(model, NEVER_MEASURED)]
-        if not timings[0].load_time_s:
-            timings = [entry.state.timings.get(model, NEVER_MEASURED) for entry in self._view.entries.values()]
-        return any(each.load_time_s > 0 and not each.is_load_doubtful for each in timings)
-
     def certain_wait_s(self, estimate: Estimate) -> float:
         """Return a cautious estimate of a request's wait, so that deadline checks do not reject requests on a guess.
 
@@ -338,112 +312,12 @@ class WaitEstimator:
         """
         return (estimate.wait_s if self.is_service_known else estimate.load_s or 0.0) - estimate.fetch_s - estimate.guessed_s
 
-    # --- load times ---
-
-    def tier(self, candidate: Candidate, model: str) -> StorageTier:
-        """Return where the worker would get the model's weights from, such as its memory, its disk, another worker or the hub."""
-        known, state = self._catalogue_entry(candidate, model), candidate.state
-        if known is None or not known.download_bytes:
-            return tier_on(state, model, known, is_on_peer=False) if model in state.stored or model in state.models else _DISK
-        return tier_on(state, model, known, is_on_peer=self._view.storage.has_files(model) or bool(self._ready_on(model)))
-
-    def tier_name(self, candidate: Candidate, model: str) -> str:
-        """Return a label (such as "disk") for where the worker would get the model's weights from, for `roost explain`."""
-        known = self._view.model(model)
-        if known is not None and is_external(known) and model not in candidate.ready:
-            return EXTERNAL
-        return self.tier(candidate, model).value
-
-    def full_load_s(self, candidate: Candidate, model: str) -> float:
-        """Return the seconds that the worker needs to load the model, with any download. If already loaded, assume a load from disk."""
-        tier = _DISK if model in candidate.ready else self.tier(candidate, model)
-        if tier is _DISK:
-            return self.disk_load_s(candidate, model)
-        if tier is StorageTier.ASLEEP:
-            return self._wake_s(candidate, model)
-        return self._fetch_s(candidate, model, tier) + self.disk_load_s(candidate, model)
-
-    def replica_load_s(self, candidate: Candidate, model: str) -> float:
-        """Return the seconds needed to add a replica of the model, by loading it from disk or, if faster, waking it from sleep mode."""
-        load_s, sleeping_on = self.disk_load_s(candidate, model), self._view.storage.asleep.of(model)
-        if not sleeping_on:
-            return load_s
-        timing = self._view.entries[sleeping_on[0]].state.timings.get(model, NEVER_MEASURED)
-        return min(load_s, timing.wake_time_s or self.size_bytes(candidate, model) / WAKE_BYTES_PER_S)
-
-    def return_s(self, candidate: Candidate, model: str) -> float:
-        """Return the seconds that a model needs to come back after an eviction. One that has woken on this worker will sleep again."""
-        load_s = self.disk_load_s(candidate, model)
-        timing = candidate.state.timings.get(model, NEVER_MEASURED)
-        return min(load_s, timing.unload_time_s + timing.wake_time_s) if timing.wake_time_s else load_s
-
-    def downtime_share(self, candidate: Candidate, victim: str, sleeper: str) -> float:
-        """Estimate how long an evicted model would be unavailable, as a fraction (at most 1.0) of its `return_s`.
-
-        The model `victim` is evicted so that the model `sleeper` can wake from sleep mode. If both use the same engine, `victim` is assumed
-        to sleep too, so it can come back faster.
-        """
-        known, sleeping = self._catalogue_entry(candidate, victim), self._catalogue_entry(candidate, sleeper)
-        if known is None or sleeping is None or known.engine != sleeping.engine:
-            return 1.0
-        # The models swap and swap back: 2 sleeps and 2 wake-ups.
-        downtime_s = 2.0 * (self.unload_s(candidate, sleeper) + self._wake_s(candidate, sleeper))
-        load_s = self.return_s(candidate, victim)
-        return downtime_s / load_s if downtime_s < load_s else 1.0
-
-    def needs_memory_soon(self, candidate: Candidate, model: str) -> bool:
-        """Return whether to set memory aside now for a model that the worker is downloading or loading.
-
-        A download needs no memory until it is nearly done, meaning that the time left is at most the model's load time from disk.
-        """
-        if model not in candidate.fetching:
-            return True
-        return self._fetch_s(candidate, model, StorageTier.FETCHING) <= self.disk_load_s(candidate, model)
-
-    def unload_s(self, candidate: Candidate, model: str) -> float:
-        """Return how long the model takes to release its memory on the worker once it is evicted; 0.0 if never measured."""
-        return candidate.state.timings.get(model, NEVER_MEASURED).unload_time_s
-
-    def adapter_load_s(self, candidate: Candidate, adapter: str) -> float:
-        """Return the time to load a LoRA adapter into its base model on the worker; 0.0 if the adapter is loaded."""
-        if has_adapter_loaded(candidate.state, adapter):
-            return 0.0
-        known, timing = self._catalogue_entry(candidate, adapter), candidate.state.timings.get(adapter, NEVER_MEASURED)
-        if known is not None and known.is_variant:
-            return 0.0
-        return timing.load_time_s or (0.0 if known is None else known.load_time_s) or self._tuning.default_adapter_load_s
-
-    def _wake_s(self, candidate: Candidate, model: str) -> float:
-        """Return the seconds to wake a model from sleep mode: as measured on this worker, else estimated from the model's size."""
-        timing = candidate.state.timings.get(model, NEVER_MEASURED)
-        return timing.wake_time_s or self.size_bytes(candidate, model) / WAKE_BYTES_PER_S
-
-    def _fetch_s(self, candidate: Candidate, model: str, tier: StorageTier | None) -> float:
-        """Estimate the seconds that the worker needs to download the model's files from another worker or the model hub."""
-        known = self._catalogue_entry(candidate, model)
-        if known is None or tier not in (StorageTier.FETCHING, StorageTier.PEER, StorageTier.HUB):
-            return 0.0
-        storage, stored = self._view.storage, candidate.state.stored.get(model)
-        left_bytes = known.download_bytes if known.download_bytes > 1 else known.size_bytes
-        if stored is not None:
-            left_bytes = max(0, (stored.size_bytes or left_bytes) - stored.done_bytes)
-        is_copy = tier is StorageTier.PEER or (tier is StorageTier.FETCHING and storage.has_files(model))
-        return left_bytes / max(1.0, storage.bytes_per_s(candidate.state.fetch_rates, is_copy=is_copy))
-
-    def disk_load_s(self, candidate: Candidate, model: str) -> float:
-        """Return the model's load time from disk: as measured on this worker, else on any, else as configured or estimated by size."""
-        timing = candidate.state.timings.get(model)
-        if timing is not None and timing.load_time_s:
-            return timing.load_time_s
-        measured_s = self._load_time_s.get(model)
-        return _default_load_s(self._catalogue_entry(candidate, model), self._tuning) if measured_s is None else measured_s
-
     # --- memory ---
 
     def _memory_s(self, candidate: Candidate, model: str, now: float) -> float:
         """Return the seconds until the worker has enough free memory to load the model."""
         worker = candidate.host
-        known = self._catalogue_entry(worker, model)
+        known = catalogue_entry(self._view, worker, model)
         if known is None or not known.size_bytes or not worker.state.memory_capacity_bytes:
             return 0.0
         held = worker.held_memory or worker.cache_held_memory(self._held_memory(worker, model))
@@ -455,14 +329,14 @@ class WaitEstimator:
             worker.state,
             worker.statuses,
             holding_for=lambda replica: self.holding_for(worker, replica),
-            load_s=lambda status: status.ready_in_s or self.full_load_s(worker.record_of(status.replica), status.name),
+            load_s=lambda status: status.ready_in_s or self.loads.full_load_s(worker.record_of(status.replica), status.name),
             service_s=self.mixed_service_s(worker, model),
             fetching=worker.fetching,
         )
 
     def holding(self, candidate: Candidate, model: str) -> Holding:
         """Return the host and GPU memory that the model would use on the worker; zero if unknown."""
-        known = self._catalogue_entry(candidate, model)
+        known = catalogue_entry(self._view, candidate, model)
         if known is None:
             return Holding(0)
         wanted = _holding_on(candidate, model, known)
@@ -474,15 +348,10 @@ class WaitEstimator:
 
     def size_bytes(self, candidate: Candidate, model: str) -> int:
         """Return the memory that the model would use on the worker; 0 if unknown."""
-        known = self._catalogue_entry(candidate, model)
+        known = catalogue_entry(self._view, candidate, model)
         if known is None:
             return 0
         return self.holding(candidate, model).size_bytes if known.is_auto_sized else known.size_bytes
-
-    def _catalogue_entry(self, candidate: Candidate, model: str) -> CatalogueModel | None:
-        """Return the model's settings from the worker's list of loadable models, else from the cluster-wide list."""
-        catalogue = candidate.entry.catalogue
-        return (None if catalogue is None else catalogue.models.get(model)) or self._view.model(model)
 
 
 def _changed_timings(
@@ -534,14 +403,3 @@ def _expected_max_s(load_s: float, interval_s: float, releases: int) -> float:
     """
     left_s = load_s - (releases - 1) * interval_s  # load time left when the last interval begins
     return load_s + interval_s * math.exp(-left_s / interval_s) if left_s > 0 else releases * interval_s
-
-
-def _default_load_s(known: CatalogueModel | None, tuning: Tuning) -> float:
-    """Return a model's configured load time, or estimate it from the size. A model on an external server (size 0) needs no load."""
-    if known is None or (known.size_bytes == 0 and not known.engine):
-        return tuning.default_load_s
-    if known.load_time_s:
-        return known.load_time_s
-    if known.engine in GGUF_ENGINES:
-        return tuning.llamacpp_start_s + known.size_bytes / tuning.llamacpp_load_bytes_per_s
-    return known.size_bytes / tuning.default_load_bytes_per_s

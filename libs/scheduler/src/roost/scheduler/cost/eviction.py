@@ -240,7 +240,7 @@ class EvictionCosts:
         if not worker.has_unsized:
             return []
         waiting = sorted([each for each in worker.statuses if not (each.size_bytes or each.is_ready)], key=lambda each: each.ready_in_s)
-        return [each.replica for each in waiting if self.estimates.needs_memory_soon(worker, each.name)]
+        return [each.replica for each in waiting if self.estimates.loads.needs_memory_soon(worker, each.name)]
 
     # --- what those evictions cost ---
 
@@ -282,7 +282,7 @@ class EvictionCosts:
         forecast = self._forecast_of(worker, victims, model)
         # Both the number of delayed requests and their wait shrink with the downtime, so the share is squared. A load from disk gets no
         # such discount, because it occupies the GPUs on which the evicted model must wake.
-        share = max([self.estimates.downtime_share(worker, victim.replica.model, model) for victim in victims])
+        share = max([self.estimates.loads.downtime_share(worker, victim.replica.model, model) for victim in victims])
         tasks_s = self.prices.tasks_delay_s(forecast.holds)  # already priced by the time to wake
         eviction_s = tasks_s + max(0.0, forecast.eviction_s - tasks_s) * share * share
         return forecast._replace(eviction_s=eviction_s, own_s=forecast.own_s * share * share)
@@ -305,7 +305,7 @@ class EvictionCosts:
             freed_slots += victim.busy_slots
             # Victims drain and unload in parallel.
             memory_s = max(memory_s, victim.evictable_in_s)
-            unload_s = max(unload_s, self.estimates.unload_s(worker, model))
+            unload_s = max(unload_s, self.estimates.loads.unload_s(worker, model))
         return EvictionForecast(memory_s, eviction_s, freed_slots, unload_s, own_s, tuple(holds))
 
     def _cache_for(self, candidate: Candidate) -> EvictionCache:
@@ -331,7 +331,7 @@ class EvictionCosts:
     def resident_until(self, candidate: Candidate, model: str) -> float:
         """Return the time until which a newly loaded model is protected from eviction, so that it can serve its queue; -inf if unknown."""
         since = candidate.ready_since.get(model)
-        return -math.inf if since is None else since + self._tuning.residency_loads * self.estimates.disk_load_s(candidate, model)
+        return -math.inf if since is None else since + self._tuning.residency_loads * self.estimates.loads.disk_load_s(candidate, model)
 
     def _residents(self, candidate: Candidate) -> Residents:
         residents = candidate.residents
@@ -366,7 +366,7 @@ class EvictionCosts:
         is_starting = not (status.is_ready or status.gives_way)
         evictable_in_s = 0.0
         if is_starting:
-            evictable_in_s = status.ready_in_s + self._tuning.residency_loads * self.estimates.disk_load_s(record, model)
+            evictable_in_s = status.ready_in_s + self._tuning.residency_loads * self.estimates.loads.disk_load_s(record, model)
         elif status.is_ready and model in self.demand.queued_by_model:
             evictable_in_s = max(0.0, self.resident_until(record, model) - self.now)
         if has_requests:
@@ -397,7 +397,7 @@ class EvictionCosts:
             _LAST,
             is_protected=True,
             cost_s=self.prices.cost_s(record, model, usage),
-            evictable_in_s=(1.0 + self._tuning.residency_loads) * self.estimates.full_load_s(record, model),
+            evictable_in_s=(1.0 + self._tuning.residency_loads) * self.estimates.loads.full_load_s(record, model),
             busy_slots=usage.busy_slots,
         )
 

@@ -62,7 +62,7 @@ class SharedRamCosts:
 
     def _pending_bytes(self, worker: Candidate) -> int:
         estimates = self._estimates
-        waiting = [each.replica for each in worker.statuses if not each.size_bytes and estimates.needs_memory_soon(worker, each.name)]
+        waiting = [each.replica for each in worker.statuses if not each.size_bytes and estimates.loads.needs_memory_soon(worker, each.name)]
         return sum([estimates.holding_for(worker, replica).host_bytes for replica in waiting + worker.unreported_loads()])
 
 

@@ -196,7 +196,7 @@ class MemoryClaims:
         if not (holders and queued):
             return False
         slots, service_s = sum([each.slots_for(model) for each in holders]), estimates.model_service_s(holders[0], model)
-        return queued > slots and queued * service_s > slots * self._tuning.in_use_loads * estimates.disk_load_s(holders[0], model)
+        return queued > slots and queued * service_s > slots * self._tuning.in_use_loads * estimates.loads.disk_load_s(holders[0], model)
 
     def _size_of(self, model: str) -> int:
         return min([self._eviction.estimates.size_bytes(group.members[0], model) for group in self._fleet.groups_for(model)], default=0)
@@ -302,7 +302,7 @@ class MemoryClaims:
 
     def _count(self, now: float) -> _Census:
         fleet, demand = self._fleet, self._eviction.demand
-        recent_s = self._eviction.estimates.duration_s(self._tuning.in_use_loads, self._tuning.in_use_s)
+        recent_s = self._eviction.estimates.loads.duration_s(self._tuning.in_use_loads, self._tuning.in_use_s)
         since = now - recent_s
         in_use = {*demand.queued_by_model, *demand.requested_since(since)}
         # Other schedulers report only rates. This one is what a single request at `since` has left.

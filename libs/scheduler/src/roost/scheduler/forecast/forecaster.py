@@ -118,7 +118,7 @@ class Forecaster:
         if worth_s := fleet.cold_start_worth_s(model):
             return worth_s
         for group in fleet.groups_for(model):
-            return COLD_START_LOADS * costs.estimates.disk_load_s(group.members[0], model)
+            return COLD_START_LOADS * costs.estimates.loads.disk_load_s(group.members[0], model)
         return 0.0
 
     def prewarm_candidates(self, fleet: Fleet, costs: CostModel, now: float) -> Iterator[tuple[str, float]]:

@@ -90,6 +90,6 @@ class Defragment(Plan):
             return PlannedMigration(candidate.place, model, f"frees memory for {wanted}") if is_worthwhile else None
         if candidate.number > 1:  # the model's other replicas lack the slots, and will get another if they need it
             return None
-        move_s = context.eviction.estimates.full_load_s(candidate, model) + self._tuning.migration_pause_s
+        move_s = context.eviction.estimates.loads.full_load_s(candidate, model) + self._tuning.migration_pause_s
         target = load_destination(context, model, running, excluding=node_id) if service_s >= self._tuning.migration_margin * move_s else ""
         return PlannedLoad(target, model, f"so that it can move off {node_id} and free memory for {wanted}") if target else None

@@ -56,7 +56,7 @@ class Migration(Plan):
         best: Choice | None = None
         at_most_s = choice.cost.start_s / self._tuning.migration_margin
         for candidate in self._shortlist(request):
-            if self._costs.estimates.full_load_s(candidate, model) + self._tuning.migration_pause_s >= at_most_s:
+            if self._costs.estimates.loads.full_load_s(candidate, model) + self._tuning.migration_pause_s >= at_most_s:
                 continue
             found = self._price_migration(candidate, request, now)
             if found is not None and found.cost is not None and found.cost.start_s < at_most_s:
@@ -122,7 +122,7 @@ class Migration(Plan):
     def _moves(self, candidate: Candidate, model: str, running: int, promised: Counter[str], now: float) -> list[Move]:
         """Plan migrations of the model's `running` requests to other workers that have it loaded. Return [] if they lack free slots."""
         here, tuning = (model, candidate.node_id), self._tuning
-        cooldown_s = self._costs.estimates.duration_s(tuning.migration_model_cooldown_loads, tuning.migration_model_cooldown_s)
+        cooldown_s = self._costs.estimates.loads.duration_s(tuning.migration_model_cooldown_loads, tuning.migration_model_cooldown_s)
         if _is_within(self._moved_out_at, here, cooldown_s, now) or _is_within(self._moved_in_at, here, cooldown_s, now):
             return []
         others = [

@@ -91,7 +91,7 @@ class Release(Plan):
             if model not in kept and model not in queued_models and fleet.replica_count(model) == 1
         }
         self._since = {model: min(now, self._since.get(model, now)) for model in idle}
-        steady_s = costs.estimates.duration_s(self._tuning.release_steady_loads, self._tuning.release_steady_s)
+        steady_s = costs.estimates.loads.duration_s(self._tuning.release_steady_loads, self._tuning.release_steady_s)
         for model, since in self._since.items():
             if now - since < steady_s:
                 continue

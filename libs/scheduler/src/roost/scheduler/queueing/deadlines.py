@@ -29,8 +29,8 @@ def check_worker_wait(request: PlacementRequest, candidate: Candidate, estimate:
     """
     wait_s = estimates.certain_wait_s(estimate)
     is_generation = request.may_queue or bool(request.excluded)  # a client's first try or a retry, which the worker checks again
-    if is_generation and estimate.load_s and not estimates.is_load_confirmed(candidate, request.model):
-        share = UNCONFIRMED_LOAD_SHARE if estimates.is_load_measured(request.model) else GUESSED_LOAD_SHARE
+    if is_generation and estimate.load_s and not estimates.loads.is_load_confirmed(candidate, request.model):
+        share = UNCONFIRMED_LOAD_SHARE if estimates.loads.is_load_measured(request.model) else GUESSED_LOAD_SHARE
         wait_s -= (1.0 - share) * (estimate.load_s - estimate.fetch_s - estimate.memory_s)
     elif is_generation and request.max_tokens and estimate.load_s is None:
         wait_s *= min(1.0, SLOW_TOKEN_S * request.max_tokens / estimates.services.by_model.get(request.model, math.inf) or 1.0)
@@ -81,4 +81,4 @@ def _free_slot_s(candidate: Candidate, model: str, within_s: float, estimates: W
     """
     state = candidate.state
     slots = state.slots if candidate.has_or_loads(model) else max(0, state.slots - state.busy_slots)
-    return slots * max(0.0, within_s - estimates.full_load_s(candidate, model)) if slots else 0.0
+    return slots * max(0.0, within_s - estimates.loads.full_load_s(candidate, model)) if slots else 0.0

@@ -433,7 +433,7 @@ class Dispatcher:
         if tenant is None or not self._shares.has_several_tenants:
             return False
         load_s = self._placer.replica_load_s(request)
-        active_s = self._placer.estimates.duration_s(self._tuning.tenant_active_loads, self._tuning.tenant_active_s)
+        active_s = self._placer.estimates.loads.duration_s(self._tuning.tenant_active_loads, self._tuning.tenant_active_s)
         return (
             load_s is not None
             and self._shares.would_exceed_share(tenant, load_s, since=now - active_s)

@@ -181,9 +181,9 @@ class IdleCapacity:
             self.is_unsettled = True
             if self._is_loading(worker, now):
                 continue
-            if worker.fetching and placer.estimates.tier(worker, model) in (StorageTier.PEER, StorageTier.HUB):
+            if worker.fetching and placer.estimates.loads.tier(worker, model) in (StorageTier.PEER, StorageTier.HUB):
                 continue
-            load_s = placer.estimates.full_load_s(worker, model)
+            load_s = placer.estimates.loads.full_load_s(worker, model)
             backlog_s = backlog * placer.estimates.model_service_s(worker, model) / worker.slots_for(model)
             if not (is_replica and victims) or max(backlog_s / (1 + placer.fleet.replica_count(model)), backlog_age_s / 2.0) > load_s:
                 options.append((worker.state.busy_slots > 0, victims > 0, load_s, worker.node_id, worker))
@@ -226,7 +226,7 @@ class IdleCapacity:
             return True
         if self._owes_turn(worker.record_of(status.replica), name, now):
             return False
-        linger_s = LINGER_LOADS * self._placer.estimates.disk_load_s(worker, name)
+        linger_s = LINGER_LOADS * self._placer.estimates.loads.disk_load_s(worker, name)
         lingers_until = self._busy_at.get(name, -math.inf) + linger_s
         if now < lingers_until:
             self.changes_at = min(self.changes_at, lingers_until)
@@ -236,7 +236,7 @@ class IdleCapacity:
         """Return whether the model must give its memory on the worker to one whose background requests have waited for a whole turn."""
         if len(self._queued) <= (model in self._queued):
             return False
-        began_before = now - max(TURN_S, TURN_LOADS * self._placer.estimates.disk_load_s(worker, model))
+        began_before = now - max(TURN_S, TURN_LOADS * self._placer.estimates.loads.disk_load_s(worker, model))
         if worker.ready_since.get(model, -math.inf) > began_before or model not in worker.ready:
             return False
         return not self._is_protected(worker.state.models[model]) and any(

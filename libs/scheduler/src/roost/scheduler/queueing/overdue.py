@@ -82,8 +82,8 @@ class OverdueWork:
         starts = [each for each in placer.fleet.loading_on(model).values() if each.state.models[model].size_bytes]
         if other.has_or_loads(model) or len(starts) >= MAX_ATTEMPTS:
             return None
-        load_s = placer.estimates.disk_load_s(worker, model)
-        if placer.estimates.is_load_measured(model):
+        load_s = placer.estimates.loads.disk_load_s(worker, model)
+        if placer.estimates.loads.is_load_measured(model):
             late_s = LATE_LOADS * load_s
         elif placer.plan_context.eviction.fits_at_no_cost(other, model):
             late_s = min(MAX_GUESSED_LATE_S, max(MIN_GUESSED_LATE_S, LATE_GUESSES * load_s))

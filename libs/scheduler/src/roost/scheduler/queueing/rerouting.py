@@ -123,7 +123,7 @@ class Rerouter:
             victims = [each.model for each in costs.eviction.pending_victims(own) if each.model != status.name]
             if any(costs.claims.keeps_from_spare(model) for model in victims):
                 return _Gain(status.ready_in_s, status.replica, status.queued, holder.node_id)
-        if status.ready_in_s < self._tuning.reroute_stuck_loads * self._placer.estimates.full_load_s(own, status.name):
+        if status.ready_in_s < self._tuning.reroute_stuck_loads * self._placer.estimates.loads.full_load_s(own, status.name):
             return None
         choice = self._choose_other_worker(status.name, now)
         if choice is None or choice.cost is None or choice.cost.memory_s:

@@ -86,7 +86,7 @@ class ExtraReplicas:
         """Estimate the factor by which a model's queue will grow before its first replica, on worker `first`, finishes loading."""
         if not self.surplus.fits_all_models(first):
             return self._tuning.min_queue_growth
-        load_s = self._eviction.estimates.full_load_s(first, model)
+        load_s = self._eviction.estimates.loads.full_load_s(first, model)
         elapsed_s = load_s - first.state.models[model].ready_in_s + first.entry.age_s(now)
         if self._tuning.max_queue_growth * elapsed_s <= load_s:
             return self._tuning.max_queue_growth
@@ -146,7 +146,7 @@ class ExtraReplicas:
         waiting = self._eviction.demand.queued(model) + sum([each.state.queue_depth for each in holders])
         work_s = waiting * estimates.model_service_s(candidate, model)
         is_long = waiting >= self._tuning.backed_up_requests_per_slot * _slots(holders, model)
-        return is_long and work_s >= self._tuning.backed_up_loads * estimates.full_load_s(candidate, model)
+        return is_long and work_s >= self._tuning.backed_up_loads * estimates.loads.full_load_s(candidate, model)
 
     def _is_covered_elsewhere(self, model: str, candidate: Candidate) -> bool:
         """Return whether another replica could take this worker's traffic for the model without becoming too busy."""
@@ -239,7 +239,7 @@ class ReplicaController(Plan):
         if target is None:
             return None
         speed = self._work.relative_speed(target, model)
-        load_s = self._costs.estimates.full_load_s(target, model)
+        load_s = self._costs.estimates.loads.full_load_s(target, model)
         if not speed or delay.total_s * speed / (replicas + speed) < self._tuning.free_replica_loads * load_s:
             return None
         why = f"its requests delayed each other by {delay.total_s:.1f} s in {now - delay.since:.1f} s, and a load takes {load_s:.1f} s"

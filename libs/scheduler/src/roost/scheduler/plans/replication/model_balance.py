@@ -71,7 +71,7 @@ class ModelBalance:
         eviction, model = self._eviction, request.model
         if not self._fleet.can_add_replica(model):
             return None
-        load_s = eviction.estimates.full_load_s(candidate, model)
+        load_s = eviction.estimates.loads.full_load_s(candidate, model)
         allowed = (each for each in self._evictable(candidate) if self._may_evict(each.replica.model, request, candidate))
         evicted = eviction.victims_for(candidate, model, allowed)
         if evicted is None:
@@ -85,7 +85,7 @@ class ModelBalance:
     def _may_evict(self, resident: str, request: PlacementRequest, candidate: Candidate) -> bool:
         """Return whether the loaded model `resident` is quiet enough to be evicted for another replica of the request's model."""
         eviction, model, replicas = self._eviction, request.model, len(self._fleet.ready_on(resident))
-        is_rare = eviction.demand.rate(resident, eviction.now) * eviction.estimates.full_load_s(candidate, resident) <= 1.0
+        is_rare = eviction.demand.rate(resident, eviction.now) * eviction.estimates.loads.full_load_s(candidate, resident) <= 1.0
         hot_utilization, utilization = eviction.replica_utilization(candidate, model), eviction.replica_utilization(candidate, resident)
         is_overloaded = hot_utilization > self._tuning.overload_utilization and eviction.demand.queued(model) > 0
         may_lose_dedicated_worker = (

@@ -58,7 +58,7 @@ class QueueingDelays:
     def load_s(self, model: str) -> float:
         """Return the model's expected load time; infinite if no worker can load it."""
         for group in self._fleet.groups_for(model):
-            return self._costs.estimates.replica_load_s(group.members[0], model)
+            return self._costs.estimates.loads.replica_load_s(group.members[0], model)
         return math.inf
 
     def _waits_s(self, model: str, choice: Choice | Deferral, backlog: int) -> float:

@@ -98,7 +98,7 @@ class WorkBalance:
     def _net_s(self, candidate: Candidate, model: str, victims: Sequence[Victim], gain: float, loss: float) -> float:
         window_s = self._eviction.demand.window_s
         drain_s = max([victim.evictable_in_s for victim in victims])
-        load_s = self._estimates.full_load_s(candidate, model)
+        load_s = self._estimates.loads.full_load_s(candidate, model)
         lost_s = math.fsum([destroyed_s(candidate.record_of(each.replica), each.replica.model, self._estimates) for each in victims])
         return gain * (window_s - drain_s - load_s) - self._tuning.replacement_margin * (loss * window_s + lost_s + load_s)
 
@@ -106,7 +106,7 @@ class WorkBalance:
         """Return the delay per second that a model's requests would gain with one replica less."""
         replicas = len(self._fleet.ready_on(model))
         if replicas <= 1:
-            return self._eviction.demand.rate(model, now) * self._estimates.disk_load_s(candidate, model)
+            return self._eviction.demand.rate(model, now) * self._estimates.loads.disk_load_s(candidate, model)
         other_load = load_of(model, self._fleet, self._estimates, now)
         return other_load.delay(replicas - 1) - other_load.delay(replicas)
 
@@ -135,7 +135,7 @@ class WorkBalance:
         if self._costs.claims.keeps_from_spare(model):
             return True
         demand = self._eviction.demand
-        active_share = demand.active_share(model, now, pause_s=self._estimates.disk_load_s(candidate, model))
+        active_share = demand.active_share(model, now, pause_s=self._estimates.loads.disk_load_s(candidate, model))
         return active_share * demand.rate(model, now) * demand.window_s > 1.0
 
     def _all_have_places(self, candidate: Candidate, victims: Sequence[Victim], now: float) -> bool:

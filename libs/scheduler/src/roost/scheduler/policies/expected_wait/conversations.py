@@ -36,7 +36,7 @@ class Conversations:
     def record(self, candidate: Candidate, request: PlacementRequest, found: CacheLocations | None) -> None:
         """Record that the request was sent to the worker. `found` is the result of `locate`, if that was called."""
         model, now = request.model, self._costs.now
-        loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.full_load_s(candidate, model)
+        loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.loads.full_load_s(candidate, model)
         last_mark = mark_of(request.prefix[-1]) if request.prefix else 0
         is_reported = self._is_reported(candidate, found)
         earlier = None if found is None else _earlier_on(candidate.place, found)

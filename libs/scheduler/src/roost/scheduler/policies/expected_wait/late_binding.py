@@ -74,7 +74,7 @@ class LateBinding:
         if not holds:
             return None
         estimates, turn_loads = self._costs.estimates, self._tuning.turn_loads
-        load_s = min(cost.load_s, estimates.disk_load_s(candidate, request.model))  # a download needs no memory
+        load_s = min(cost.load_s, estimates.loads.disk_load_s(candidate, request.model))  # a download needs no memory
         break_even_s = self._tuning.deferral_factor * math.fsum([hold.delay_s(turn_loads, load_s) for hold in holds]) / queue_state.weight
         turn_s = max([hold.turn_s(turn_loads, load_s) for hold in holds])
         used_s = max(0.0, min(queue_state.oldest_s, self._costs.now - min([hold.since for hold in holds])))
@@ -118,7 +118,7 @@ class LateBinding:
         """
         if request.tenant is None or not self._fleet.rules.apply("tenant-binding"):
             return math.inf
-        return self._tuning.tenant_batch_loads * self._costs.estimates.disk_load_s(candidate, request.model)
+        return self._tuning.tenant_batch_loads * self._costs.estimates.loads.disk_load_s(candidate, request.model)
 
     def _max_worker_wait_s(self, candidate: Candidate, request: PlacementRequest, queue_state: QueueState) -> float:
         """Return how many seconds of work may queue on the worker before further requests are kept in the scheduler's queue.

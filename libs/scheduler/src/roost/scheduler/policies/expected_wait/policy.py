@@ -157,7 +157,7 @@ class ExpectedWait(Policy):
         model, cost = request.model, holder.cost
         backlog_s = self._costs.backlog_s(holder.worker, model, queue.backlog) if queue.backlog else 0.0
         wait_s = cost.queue_s + cost.load_s + cost.ahead_s + backlog_s
-        load_s = self._costs.estimates.replica_load_s(holder.worker, model)
+        load_s = self._costs.estimates.loads.replica_load_s(holder.worker, model)
         is_running = cost.contention_s > 0 and load_s <= self._fleet.tuning.lookahead_s
         may_pay = wait_s > 0 and load_s < wait_s + min(cost.first_token_s, self._costs.estimates.model_service_s(holder.worker, model))
         if not ((is_running or may_pay) and self._fleet.can_add_replica(model)) or self._may_wait_for_itself(model, queue, holder.worker):
