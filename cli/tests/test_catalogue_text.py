@@ -148,6 +148,7 @@ async def test_add_and_doctor_warn_of_an_entry_whose_server_will_not_work(tmp_pa
         (("--dtype", "half"), "`--`"),
         ((), "--source"),
         (("--source", "path:/weights", "--", "--model", "org/other"), "--model"),
+        (("--source", "path:/weights", "--", "--api-key", "..."), "secret"),
     ],
 )
 async def test_a_usual_mistake_in_adding_a_model_gets_its_correction(tmp_path, roost, words, hint):

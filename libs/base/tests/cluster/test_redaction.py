@@ -1,6 +1,7 @@
 """The secrets of URLs reach no error message, log or audit log."""
 
 import json
+import random
 import subprocess
 import sys
 import textwrap
@@ -8,6 +9,7 @@ import textwrap
 import pytest
 
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NoWorkers
+from roost.cluster.model_spec import check_secrets
 from roost.cluster.redaction import without_secrets
 
 URL = "https://me:SECRET@files.example/a.gguf?token=SECRET"
@@ -96,3 +98,92 @@ def test_the_secrets_of_flags_and_variables_are_hidden(settings):
 def test_placeholders_and_similar_names_stay():
     text = json.dumps({"args": ["--api-key", "{key}", "--max-tokens", "5"], "api_key_env": "KEY", "env.HF_TOKEN": "${HF_TOKEN}"})
     assert without_secrets(text) == text
+
+
+ODD = [
+    "password: '",
+    'password = "',
+    "api_key: [",
+    "--api-key ",
+    "HF_TOKEN=",
+    "://",
+    "?",
+    "@",
+    "'",
+    '"',
+    "\\",
+    "\n",
+    "]",
+    "}",
+    ",",
+    "é",
+    "a ",
+]
+
+
+def drawn_table(rng, depth=0):
+    """Draw a table of odd texts, and of secrets that contain "hush"."""
+
+    def odd():
+        return "".join(rng.choices(ODD, k=rng.randint(0, 4)))
+
+    table = {}
+    for number in range(rng.randint(1, 5)):
+        secret = f"hush{odd()}hush"
+        forms = [
+            {f"text{number}": odd()},
+            {f"list{number}": [odd(), 1.5, None, odd()]},
+            {f"env{number}.HF_TOKEN": secret},
+            {f"{number}_api_key": [secret, secret]},
+            {f"args{number}": [odd(), "--api-key", secret, secret, "--dtype", odd(), f"--hf-token={secret}", odd()]},
+            {f"source{number}": "https://me:hush@files.example/a?key=hush"},
+            {f"json{number}": json.dumps({"text": odd(), "password": secret})},
+        ]
+        table |= {f"table{number}": drawn_table(rng, depth + 1)} if depth < 2 and rng.random() < 0.2 else rng.choice(forms)
+    return table
+
+
+def shape_of(value):
+    if isinstance(value, dict):
+        return {key: shape_of(each) for key, each in value.items()}
+    return list(map(shape_of, value)) if isinstance(value, list) else type(value)
+
+
+def test_any_json_stays_valid_and_keeps_its_keys_but_no_secret():
+    for seed in range(500):
+        table = drawn_table(random.Random(seed))
+        shown = without_secrets(json.dumps(table, ensure_ascii=seed % 2 == 0))
+        assert shape_of(json.loads(shown)) == shape_of(table), seed
+        assert "hush" not in shown, seed
+
+
+@pytest.mark.parametrize(
+    "text", ['{"password": "hush", "password": ""}', '{"http://a:hush@b/": 1, "http://c:hush@b/": 2}', '{"password": "hush", ']
+)
+def test_unusual_json_shows_no_secret_either(text):
+    shown = without_secrets(text)
+    assert ("hush" in shown, shown.count('": ')) == (False, text.count('": '))
+
+
+@pytest.mark.parametrize(
+    ("settings", "field"),
+    [
+        ({"args": ["--api-key", "hush"]}, "args"),
+        ({"args": ["--hf-token=hush"]}, "args"),
+        ({"command": ["sh", "-c", "HF_TOKEN=hush serve"]}, "command"),
+        ({"command": ["sh", "-c", "serve --api-key 'a hush'"]}, "command"),
+        ({"options": {"env": {"HF_TOKEN": "hush"}}}, "options.env.HF_TOKEN"),
+        ({"source": "https://files.example/a.gguf?key=hush"}, "source"),
+    ],
+)
+def test_settings_that_were_shown_without_their_secret_are_refused(settings, field):
+    check_secrets(settings)
+    with pytest.raises(InvalidField) as refusal:
+        check_secrets(json.loads(without_secrets(json.dumps(settings))))
+    assert refusal.value.field == field
+
+
+def test_other_dots_are_not_a_hidden_secret():
+    check_secrets(
+        {"args": ["--stop", "...", "--api-key", "a...b"], "request": {"system": "Write API_KEY=...", "defaults": {"stop": ["..."]}}}
+    )

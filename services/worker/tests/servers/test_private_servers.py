@@ -165,10 +165,11 @@ async def test_a_pasted_name_and_key_are_the_ones_that_the_worker_sends(tmp_path
     assert (seen["model"], seen["key"]) == ("Org/Name", "Bearer mine")
 
 
-async def test_a_stored_entry_whose_args_name_other_weights_fails_alone_and_starts_nothing(tmp_path):
-    catalogue = preset("a", tmp_path, "sglang", 'args = ["--model-path", "some/other"]') + stand_in("b", tmp_path)
+@pytest.mark.parametrize(("args", "named"), [(["--model-path", "some/other"], "--model-path"), (["--api-key", "..."], "secret")])
+async def test_a_stored_entry_with_impossible_args_fails_alone_and_starts_nothing(tmp_path, args, named):
+    catalogue = preset("a", tmp_path, "sglang", f"args = {json.dumps(args)}") + stand_in("b", tmp_path)
     async with worker_with(tmp_path, catalogue) as running:
         await complete(running, "b")
-        with pytest.raises(ModelLoadFailed, match="--model-path"):
+        with pytest.raises(ModelLoadFailed, match=named):
             await complete(running, "a")
         assert ready(running) == {"b"}

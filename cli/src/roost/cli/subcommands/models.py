@@ -39,6 +39,7 @@ from roost.cli.typed_options import ServerArgumentsCommand
 from roost.cluster.config_entries import GROUP, MODEL
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import check_secrets
 from roost.cluster.models.listing import listed
 from roost.cluster.models.preset_args import argument_warnings
 from roost.cluster.models.sources import is_fetched
@@ -168,6 +169,7 @@ def add(
             raise InvalidField("member", "makes a group, which has no source, server, alias or base")
         entry: dict[str, object] = {"models": member} if member else build_entry(source, alias or (), (), preset=preset, words=words or ())
         apply_settings(entry := entry | ({"base": base} if base else {}), settings or ())
+        check_secrets(entry)
         if entry.get("preset") in PRESETS_WITH_FAMILIES and not entry.keys() & {"source", "command", "base"}:
             raise InvalidField("source", "is missing; name the weights with --source hf:ORG/REPO or --source path:FOLDER")
         is_for_cluster = _is_for_cluster(cluster, file)
@@ -230,6 +232,8 @@ def import_(
         host = ImportHost(os.environ, partial(_find_file, config.parent))
         imported = convert(_read(config, "file"), str(config), catalogue_of(text, str(file)), host)
         entries = {model.name: model.entry for model in imported.models if model.entry}
+        for entry in entries.values():
+            check_secrets(entry)
         whole = with_models(text, str(file), entries)
         if dry_run:
             sys.stdout.buffer.write(entries_text(entries).encode())  # TOML is UTF-8 in every locale

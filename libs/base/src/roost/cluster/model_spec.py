@@ -19,7 +19,7 @@ from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.models.request_settings import NO_SETTINGS, ModelVariant, RequestSettings
 from roost.cluster.models.single_servers import is_single_server
 from roost.cluster.names import check_aliases, check_model_name
-from roost.cluster.redaction import without_secrets
+from roost.cluster.redaction import HIDDEN, key_with_hidden_secret, without_secrets
 from roost.cluster.replica import MAX_REPLICATED_NAME, Replica
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
 from roost.cluster.worker_state import CatalogueModel
@@ -287,7 +287,9 @@ class ModelSpec:
             raise InvalidField("options.routes", 'must be paths separated by commas, such as "/classify, /v1/pooling"')
 
     def check_args(self) -> None:
-        """Raise InvalidField if a preset's `args` contradict its `source`. This is left to adding and loading, so stored entries open."""
+        """Raise InvalidField for settings with which its server cannot work. This is left to adding and loading, so stored entries open."""
+        launch = {key: getattr(self, key) for key in COMMAND_KEYS}
+        check_secrets({"source": self.source, **launch, "options": self.options})
         if self.preset and not (self.command or self.base):
             check_weights_flag(self.args, self.source)
 
@@ -434,6 +436,12 @@ class ModelSpec:
 
     def __repr__(self) -> str:
         return f"<{self.name} {self.engine} {without_secrets(self.source)} {format_size(self.memory_bytes)}>"
+
+
+def check_secrets(settings: Mapping[str, object]) -> None:
+    """Raise InvalidField if a model's settings were copied from where their secrets are hidden."""
+    if key := key_with_hidden_secret(settings):
+        raise InvalidField(key, f"has {HIDDEN} in the place of a secret, which Roost hides when it shows an entry; write the real value")
 
 
 def _check_range(key: str, value: int, lowest: int, highest: int) -> None:

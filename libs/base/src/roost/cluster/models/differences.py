@@ -5,7 +5,7 @@ from dataclasses import fields, replace
 from typing import Final, NamedTuple
 
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS, ModelSpec
-from roost.cluster.redaction import without_secrets
+from roost.cluster.redaction import value_without_secrets
 
 # These need no restart.
 LIVE_SETTINGS: Final = (
@@ -92,9 +92,9 @@ def describe(difference: SettingChange) -> str:
 
 def previous_value(difference: SettingChange) -> str:
     """Say what a setting was, for the operator who has changed it."""
-    return f"{difference.key} was {_text(difference.old)}"
+    return f"{difference.key} was {_text(value_without_secrets(difference.old, difference.key))}"
 
 
 def _text(value: object) -> str:
-    text = "unset" if value is None else without_secrets(json.dumps(value, ensure_ascii=False))
+    text = "unset" if value is None else json.dumps(value, ensure_ascii=False)
     return text if len(text) <= MAX_VALUE_CHARACTERS else f"{text[:MAX_VALUE_CHARACTERS]}..."

@@ -10,6 +10,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec, check_listed
 from roost.cluster.config_entries import GROUP, KEY, MODEL, TENANT, ConfigEntry, parse_settings
 from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
+from roost.cluster.model_spec import check_secrets
 from roost.cluster.models.distribution import NothingToOverride, Overlay, check_is_data, names_sharing, overrides_model
 from roost.cluster.models.preset_args import argument_warnings
 from roost.cluster.models.toml_entries import normalized_group, normalized_model, size_warnings
@@ -137,6 +138,7 @@ class WriteRules:
     def _check_model(self, stored: Stored, entry: ConfigEntry, others: list[ConfigEntry]) -> ModelSpec | None:
         if taken := next((each for each in others if each.name == entry.name), None):
             raise InvalidField("name", f"{entry.name!r} is already a {taken.kind}")
+        check_secrets(entry.settings)
         after = self.overlay([*others, entry])
         if overrides_model(entry):
             self._check_override(stored, entry, after)

@@ -11,7 +11,7 @@ from functools import cache
 from typing import Final, Protocol, TypeGuard, cast
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.errors import EngineFailed, ModelLoadFailed, RoostError, message_of
+from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, RoostError, message_of
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.in_process.response import respond
 from roost.worker.engines.interface import (
@@ -43,6 +43,7 @@ class Closable(Protocol):
 
 async def load(engine: Engine, spec: ModelSpec) -> LoadedModel:
     """Call `Engine.load`, converting every error to ModelLoadFailed."""
+    _check_args(spec)
     try:
         return await engine.load(spec)
     except ModelLoadFailed:
@@ -56,6 +57,7 @@ async def load(engine: Engine, spec: ModelSpec) -> LoadedModel:
 
 async def check(engine: Engine, spec: ModelSpec) -> None:
     """Call `Engine.check`, converting every error to ModelLoadFailed."""
+    _check_args(spec)
     try:
         await engine.check(spec)
     except ModelLoadFailed:
@@ -65,6 +67,13 @@ async def check(engine: Engine, spec: ModelSpec) -> None:
     except Exception as error:
         log.exception("model_check_broke", model=spec.name, engine=spec.engine)
         raise ModelLoadFailed(spec.name, _describe(error)) from error
+
+
+def _check_args(spec: ModelSpec) -> None:
+    try:
+        spec.check_args()
+    except InvalidField as error:
+        raise ModelLoadFailed(spec.name, str(error)) from error
 
 
 def start(model: LoadedModel | WrappedModel, request: UpstreamBody, request_id: str, resume: Resume | None = None) -> Events:

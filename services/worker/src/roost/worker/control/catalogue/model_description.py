@@ -9,7 +9,7 @@ from typing import Any, Final
 from roost.cluster import config_entries
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.models.overrides import FOUND, IN_FILE, SET, settings_of
-from roost.cluster.redaction import without_secrets
+from roost.cluster.redaction import value_without_secrets
 from roost.infra.catalogue_file import CatalogueFile
 from roost.infra.gguf.file_types import stated_quantization
 from roost.v1 import admin_pb2
@@ -52,8 +52,7 @@ async def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir:
     for path in ModelPaths(file.catalogue, models_dir).files_of(entry)[:1]:
         description.file = str(path).encode(errors="replace").decode()
     for key, value, origin in settings_of(entry, name, _origin_of(entry, file)):
-        text = json.dumps({key: value})  # the key may name a secret
-        (shown,) = json.loads(text if key == "request.system" else without_secrets(text)).values()  # Ollama's clients copy that prompt
+        shown = value if key == "request.system" else value_without_secrets(value, key)  # Ollama's clients copy that prompt
         description.settings.add(key=key, value_json=json.dumps(shown), origin=origin)
     if (left_s := runtime.unloads_in_s(entry.base or model)) < math.inf:
         description.unloads_in_s = left_s

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.errors import InvalidField, ModelLoadFailed
+from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.redaction import without_secrets
 from roost.infra.gguf.header import BadGguf, Header, read_header, read_shape, shards_of
@@ -135,13 +135,9 @@ class CommandEngine:
         self.starter.forget_failures()
 
     async def check(self, spec: ModelSpec) -> None:
-        """Raise ModelLoadFailed if the server is in crash backoff, has wrong `args`, or lacks its program, API key or files."""
+        """Raise ModelLoadFailed if the server is in crash backoff, or lacks its program, API key or files."""
         if not (spec.gpu_setup and spec.gpu_setup.is_retry) and (why := self._backoff.why_delayed(spec, time.monotonic())):
             raise ModelLoadFailed(spec.name, why)
-        try:
-            spec.check_args()
-        except InvalidField as error:
-            raise ModelLoadFailed(spec.name, str(error)) from error
         template = template_of(spec)
         authorization(spec, self._context.environment)
         path = environment_of(spec, template, self._context)["PATH"]
