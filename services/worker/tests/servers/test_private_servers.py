@@ -16,6 +16,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.infra.http.client import HttpClient
 from roost.worker.engines.command.address import reserve_address
 from roost.worker.engines.command.command_line import is_relayed, template_of
+from roost.worker.engines.command.config_file import read_config
 from roost.worker.engines.command.environment import server_environment
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.engines.socket_folder import new_socket_folder
@@ -165,7 +166,9 @@ async def test_a_pasted_name_and_key_are_the_ones_that_the_worker_sends(tmp_path
     assert (seen["model"], seen["key"]) == ("Org/Name", "Bearer mine")
 
 
-@pytest.mark.parametrize(("args", "named"), [(["--model-path", "some/other"], "--model-path"), (["--api-key", "..."], "secret")])
+@pytest.mark.parametrize(
+    ("args", "named"), [(["--model-path", "some/other"], "--model-path"), (["--api-key", "..."], "secret"), (["--headless"], "--headless")]
+)
 async def test_a_stored_entry_with_impossible_args_fails_alone_and_starts_nothing(tmp_path, args, named):
     catalogue = preset("a", tmp_path, "sglang", f"args = {json.dumps(args)}") + stand_in("b", tmp_path)
     async with worker_with(tmp_path, catalogue) as running:
@@ -173,3 +176,42 @@ async def test_a_stored_entry_with_impossible_args_fails_alone_and_starts_nothin
         with pytest.raises(ModelLoadFailed, match=named):
             await complete(running, "a")
         assert ready(running) == {"b"}
+
+
+def with_config(folder, text, *args):
+    (folder / "vllm.yaml").write_text(text)
+    return f"args = {json.dumps(['--config', str(folder / 'vllm.yaml'), *args])}\n"
+
+
+async def test_a_config_files_key_is_sent_and_its_tls_is_refused(tmp_path):
+    more = with_config(tmp_path, "api-key: mine\nport: 8000\nssl-certfile: cert.pem")
+    async with worker_with(tmp_path, preset("a", tmp_path, "vllm", more), vllm_spare=False) as running:
+        with pytest.raises(ModelLoadFailed, match="ssl-certfile"):
+            await complete(running, "a")
+        assert running.runtime.host.logs.get("a") is None
+    with_config(tmp_path, "api-key: mine\nport: 8000")
+    async with worker_with(tmp_path, preset("a", tmp_path, "vllm", more), vllm_spare=False) as running:
+        assert (await seen_by(running, "a"))["key"] == "Bearer mine"
+
+
+@pytest.mark.parametrize(
+    ("config", "args", "entry", "key"),
+    [
+        ("api_key: [first, second]", [], LOCAL, "first"),
+        ("api-key: 1234", [], 'command = ["vllm", "serve", "--port", "{port}"]\n', "1234"),
+        ("api-key: config", ["--api-key", "flag"], LOCAL, "flag"),
+        ("api-key: config", [], LOCAL + 'options.env.VLLM_API_KEY = "variable"\n', "config"),
+        ("uds: /open.sock\nheadless: false", [], LOCAL + 'options.env.VLLM_API_KEY = "${MINE}"\n', "variable"),
+        ("[not, yaml", ["--api-key", "flag"], LOCAL, "flag"),
+    ],
+)
+def test_the_worker_sends_the_key_that_vllm_will_demand(tmp_path, config, args, entry, key):
+    spec = spec_of(entry + with_config(tmp_path, config, *args))
+    with ExitStack() as held:
+        assert reserve_address(spec, template_of(spec), {"MINE": "variable"}, held, read_config(spec)).key == key
+
+
+@pytest.mark.parametrize("config", ["uds: /open.sock", "ssl_keyfile: key.pem", "headless: true", "grpc: true"])
+def test_a_config_file_that_would_hide_the_server_is_refused(tmp_path, config):
+    with pytest.raises(ModelLoadFailed):
+        read_config(spec_of(LOCAL + with_config(tmp_path, config) + 'options.host = "127.0.0.1"'))

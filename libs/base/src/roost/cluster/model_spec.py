@@ -14,7 +14,7 @@ from roost.cluster.memory.pools import MAX_GPUS, Footprint
 from roost.cluster.models.auto_size import AutoSize
 from roost.cluster.models.hub_pin import HubPin
 from roost.cluster.models.options import Option, OptionRule, unknown_key
-from roost.cluster.models.preset_args import check_weights_flag, passed_args
+from roost.cluster.models.preset_args import check_preset_args, passed_args
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.models.request_settings import NO_SETTINGS, ModelVariant, RequestSettings
 from roost.cluster.models.single_servers import is_single_server
@@ -291,7 +291,7 @@ class ModelSpec:
         launch = {key: getattr(self, key) for key in COMMAND_KEYS}
         check_secrets({"source": self.source, **launch, "options": self.options})
         if self.preset and not (self.command or self.base):
-            check_weights_flag(self.args, self.source)
+            check_preset_args(self.args, self.source)
 
     @property
     def server_args(self) -> tuple[str, ...]:

@@ -5,6 +5,7 @@
 | The model's name, the server's key | The server gets them, and the worker uses their values. |
 | The address | Left out: it would expose the server, and most pasted lines have the same port. `options` can choose one. |
 | The weights | Left out if `source` names the same. Otherwise the entry is refused, but not when it is read, so that others still load. |
+| A mode without an HTTP API | Refused likewise, since the server would never become ready. |
 
 Other likely mistakes get a warning, since a wrapper may accept anything.
 """
@@ -27,10 +28,9 @@ _MIN_PREFIX: Final = 4  # vLLM and SGLang accept the start of a flag, such as --
 _NAME_FLAGS: Final = ("--served-model-name", "--alias", "-a")
 _KEY_FLAGS: Final = ("--api-key",)
 _WEIGHTS_FLAGS: Final = ("--model", "--model-path", "-m")
-_ADDRESS_FLAGS: Final = (
-    *("--host", "--port", "--uds", "--api-prefix", "--request-path", "--inference-path"),
-    *("--ssl-keyfile", "--ssl-certfile", "--ssl-ca-certs", "--ssl-key-file", "--ssl-cert-file"),
-)
+_TLS_FLAGS: Final = ("--ssl-keyfile", "--ssl-certfile", "--ssl-key-file", "--ssl-cert-file")
+_ADDRESS_FLAGS: Final = ("--host", "--port", "--uds", "--api-prefix", "--request-path", "--inference-path", "--ssl-ca-certs", *_TLS_FLAGS)
+_NO_HTTP_FLAGS: Final = ("--headless", "--grpc", "--grpc-mode")
 _CONTEXTS: Final = ("--max-model-len", "--context-length")
 _SHARES: Final = ("--gpu-memory-utilization", "--mem-fraction-static")
 _NEED_A_VALUE: Final = (
@@ -95,8 +95,16 @@ def stated_key(args: Sequence[str], preset: str) -> str:
     return keys[-1].partition(",")[0] if preset == "llama.cpp" else keys[-1]
 
 
-def check_weights_flag(args: Sequence[str], source: str) -> None:
-    """Raise InvalidField if a preset's `args` name other weights than its `source`. A copy in another folder counts as the same."""
+def unreachable_by(config_args: Sequence[str], *, has_socket: bool) -> str:
+    """Return the first flag of a server's --config file that hides it from the worker, or "". The command line overrides the others."""
+    flags = (*_TLS_FLAGS, *_NO_HTTP_FLAGS) if has_socket else (*_TLS_FLAGS, *_NO_HTTP_FLAGS, "--uds")
+    return next((each.flag for each in _find(config_args, flags)), "")
+
+
+def check_preset_args(args: Sequence[str], source: str) -> None:
+    """Raise InvalidField if a preset's `args` turn off its HTTP API, or name other weights than its `source` or a copy of them."""
+    for each in _find(args, _NO_HTTP_FLAGS):
+        raise InvalidField("args", f"{each.flag} turns off the HTTP API, through which the worker calls the server; remove it")
     for each in _find(args, _WEIGHTS_FLAGS):
         if each.value != "{file}" and _last_name(each.value) != _last_name(source):
             raise InvalidField("args", f"{each.flag} names other weights than `source`; remove it, and name the weights in `source`")
@@ -169,6 +177,6 @@ def _own_flags(words: list[str], options: Mapping[str, object], name: str, sourc
     if stated_key(words, "") and "api_key_env" not in options:
         yield "only the server checks --api-key, and `ps` shows it; remove it, and give callers keys with `roost api-keys create`"
     try:
-        check_weights_flag(words, source)
+        check_preset_args(words, source)
     except InvalidField as error:
         yield f"the model cannot load, because {error.problem}"

@@ -56,6 +56,7 @@ _SLOT_FLAGS: Final = frozenset(
     {"--slot-save-path", "--parallel", "-np", "--kv-unified", "-kvu", "--embedding", "--embeddings", "--reranking", "--rerank"}
 )
 _CACHE_FLAGS: Final = frozenset({"-c", "--ctx-size", "--no-kv-unified", "-no-kvu", "--kv-unified-per-slot", "--context-shift"})
+_REMOTE_WORKERS: Final = re.compile(r"[-_]backend[ =]ray\b|-dpb[ =]ray\b|--use-ray|--nnodes|--data[-_]parallel[-_]size[-_]local|--rpc\b")
 _JOINED_VALUE: Final = re.compile(r"--?[a-z][\w-]*=")
 _BATCH_FLAG: Final = re.compile(r" (?:--max[-_]num[-_]seqs|--max-running-requests)[ =](\d{1,9})(?= |$)")  # vLLM's and SGLang's
 _COPIES_FLAG: Final = re.compile(r" (?:--data[-_]parallel[-_]size|--dp-size|-dp)[ =]")  # each copy has a batch of its own
@@ -224,17 +225,22 @@ def _served_name(spec: ModelSpec) -> str:
 def _address_args(spec: ModelSpec) -> str:
     """Return the preset's arguments for where to listen."""
     preset = preset_of(spec)
-    return preset.socket_args if preset.socket_args and not _needs_port(spec) else preset.port_args
+    return preset.socket_args if preset.socket_args and not needs_port(spec) else preset.port_args
 
 
 def is_relayed(spec: ModelSpec) -> bool:
     """Return whether the worker calls a model's server through a socket of its own making."""
-    return preset_of(spec).needs_relay and not _needs_port(spec)
+    return preset_of(spec).needs_relay and not needs_port(spec)
 
 
-def _needs_port(spec: ModelSpec) -> bool:
+def needs_port(spec: ModelSpec) -> bool:
     """Return whether an entry chooses its server's command or address, or runs a container."""
     return bool(spec.command or spec.stop_command or {"host", "port"} & spec.options.keys() or has_flag(spec.server_args, *_ADDRESS_FLAGS))
+
+
+def has_remote_workers(spec: ModelSpec) -> bool:
+    """Return whether a server may leave its weights to processes that it has not started, such as Ray's or another node's."""
+    return bool(spec.stop_command) or _REMOTE_WORKERS.search(" ".join((*spec.command, *spec.args))) is not None
 
 
 def _key_args(spec: ModelSpec) -> list[str]:

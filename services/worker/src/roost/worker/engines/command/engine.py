@@ -31,6 +31,7 @@ from roost.worker.engines.command.command_line import (
     template_of,
     uses_store,
 )
+from roost.worker.engines.command.config_file import config_path, read_config
 from roost.worker.engines.command.crash_backoff import CrashBackoff
 from roost.worker.engines.command.freeze_check import FreezeCheck
 from roost.worker.engines.command.launch import environment_of, max_adapters, placeholder_values, with_chat_template
@@ -68,6 +69,10 @@ from roost.worker.kvcache.layout import SlotLayout
 
 DEFAULT_CHECK_TIMEOUT_S: Final = 30.0  # longer than for a remote server, because a server that counts as hung is killed
 MIN_STALL_S: Final = 4 * MEASURE_S  # several samples must show that a silent server is not computing
+
+
+async def _config_args(spec: ModelSpec) -> list[str]:
+    return await asyncio.to_thread(read_config, spec) if config_path(spec) else []
 
 
 def _batch_s(spec: ModelSpec, slots: ServerSlots | None) -> float:
@@ -135,9 +140,10 @@ class CommandEngine:
         self.starter.forget_failures()
 
     async def check(self, spec: ModelSpec) -> None:
-        """Raise ModelLoadFailed if the server is in crash backoff, or lacks its program, API key or files."""
+        """Raise ModelLoadFailed if the server is in crash backoff, has a wrong config, or lacks its program, API key or files."""
         if not (spec.gpu_setup and spec.gpu_setup.is_retry) and (why := self._backoff.why_delayed(spec, time.monotonic())):
             raise ModelLoadFailed(spec.name, why)
+        await _config_args(spec)
         template = template_of(spec)
         authorization(spec, self._context.environment)
         path = environment_of(spec, template, self._context)["PATH"]
@@ -152,9 +158,10 @@ class CommandEngine:
         """Get the model's files, start its server and wait until that is ready. A failed start leaves no process behind."""
         await self.check(spec)
         file = await self._context.files.file_of(spec) if uses_store(spec) else None
+        config_args = await _config_args(spec)
         with ExitStack() as port_lock:
             template = template_of(spec)
-            address = reserve_address(spec, template, self._context.environment, port_lock)
+            address = reserve_address(spec, template, self._context.environment, port_lock, config_args)
             folder = self._slot_folder(spec, template, port_lock)
             values = placeholder_values(spec, self._context, file, address.port, address.key)
             line = template.filled(values | {"socket": address.socket_path, "slot_folder": str(folder and folder.path.absolute())})

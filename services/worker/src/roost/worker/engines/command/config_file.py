@@ -1,0 +1,42 @@
+"""Read the YAML file that vLLM and SGLang take with `--config`. Its settings come before those of the command line, which win."""
+
+from itertools import pairwise
+from pathlib import Path
+
+import yaml
+
+from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.model_spec import ModelSpec
+from roost.cluster.models.preset_args import unreachable_by
+from roost.worker.engines.command.command_line import server_kind, template_of
+from roost.worker.engines.server_flags import has_flag
+
+
+def config_path(spec: ModelSpec) -> str:
+    """Return the `--config` file of a model's server, or "". vLLM reads the file only if its name is a separate argument."""
+    if server_kind(spec) not in ("vllm", "sglang"):
+        return ""
+    return next((value for flag, value in pairwise((*spec.command, *spec.args)) if flag == "--config"), "")
+
+
+def read_config(spec: ModelSpec) -> list[str]:
+    """Return the settings of a server's `--config` file as arguments. Raises ModelLoadFailed if the worker could not call it. Blocks."""
+    path = Path(config_path(spec))
+    try:
+        settings = yaml.safe_load(path.read_bytes()) if path.is_file() else None
+    except OSError, ValueError, yaml.YAMLError:  # the server will say what is wrong
+        return []
+    if not isinstance(settings, dict):  # the file may exist only in the server's container
+        return []
+    words = [word for key, value in settings.items() for word in _arguments(f"--{key}", value)]
+    if flag := unreachable_by(words, has_socket=has_flag(template_of(spec).command, "--uds")):
+        why = f"{path} has `{flag.removeprefix('--')}`, with which the worker could not call the server; remove that line"
+        raise ModelLoadFailed(spec.name, why)
+    return words
+
+
+def _arguments(flag: str, value: object) -> list[str]:
+    if isinstance(value, bool):
+        return [flag] if value else []
+    values = value if isinstance(value, list) else [value]
+    return [flag, *map(str, values)] if values else []
