@@ -2,13 +2,19 @@
 
 import json
 from dataclasses import replace
+from itertools import pairwise
+from types import SimpleNamespace
 
+import psutil
 import pytest
 from hub_folders import GB, LLAMA_8B, TOKEN_BYTES
 
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.models.auto_size import AutoSize
+from roost.worker.engines.command.command_line import template_of
 from roost.worker.engines.command.families.hub_model import hub_model_of
 from roost.worker.engines.context import MemoryUse
+from roost.worker.gpu.shares import on_unified_memory
 from roost.worker.recipes.facts import NO_FINDINGS, Facts, Machine, ServerRam
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.recipe import recipe_for
@@ -85,10 +91,30 @@ def test_two_starts_tell_a_fixed_error_from_one_per_token(first_tokens, second_t
         assert started(findings, tokens, **truth)[1] == pytest.approx(tokens, rel=0.02)
 
 
-def test_a_stated_fraction_of_unified_memory_is_a_size():
-    entry = ModelSpec("m", "command", "hf:some/model", preset="vllm", args=("--gpu-memory-utilization", "0.3"))
-    machine = Machine(100 * GB, 100 * GB, has_unified_memory=True, unified_bytes=128 * GB)
-    assert 0.3 * 128 * GB < recipe_for(entry, Facts(ram=ServerRam(0, MemoryUse(0))), machine).holding.size_bytes < 50 * GB
+@pytest.fixture
+def unified(monkeypatch):
+    """A machine with 128 GB of unified memory, of which neighbours hold half."""
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=128 * GB, available=64 * GB))
+    return Machine(100 * GB, 100 * GB, has_unified_memory=True, unified_bytes=128 * GB)
+
+
+@pytest.mark.parametrize(("preset", "flag", "of_gb"), [("vllm", "--gpu-memory-utilization", 128), ("sglang", "--mem-fraction-static", 64)])
+def test_a_stated_fraction_of_unified_memory_is_a_size(unified, preset, flag, of_gb):
+    entry = ModelSpec("m", "command", "hf:some/model", preset=preset, args=(flag, "0.3"))
+    planned = recipe_for(entry, Facts(ram=ServerRam(0, MemoryUse(0))), unified)
+    assert 0.3 * 128 * GB < planned.holding.size_bytes < 50 * GB
+    spec = on_unified_memory(planned.spec, planned.allowed_bytes)
+    given = dict(pairwise(template_of(spec).command))[flag].format(gpu_fraction=spec.gpu_setup.fraction)
+    assert float(given) * of_gb == pytest.approx(0.3 * 128)
+
+
+def test_on_unified_memory_sglangs_buffers_are_outside_its_share_but_within_its_size(unified):
+    size = AutoSize(8192, 20 * GB, 3 * GB, 0, 8192, 8192, 1024)
+    shares = {}
+    for preset, of_bytes in (("vllm", 128 * GB), ("sglang", 64 * GB)):
+        spec = ModelSpec("m", "command", "hf:some/model", preset=preset, auto_size=size)
+        shares[preset] = on_unified_memory(spec, size.size_bytes).gpu_setup.fraction * of_bytes
+    assert shares["sglang"] + size.buffer_bytes == pytest.approx(shares["vllm"])
 
 
 def test_memory_that_was_added_in_vain_is_given_up():

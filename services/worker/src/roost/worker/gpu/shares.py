@@ -10,7 +10,8 @@ import psutil
 
 from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
 from roost.worker.engines.command.command_line import counts_free_memory
-from roost.worker.engines.command.cpu_memory import cpu_fraction
+from roost.worker.engines.command.cpu_memory import GROWTH_SHARE, cpu_fraction
+from roost.worker.engines.server_flags import stated_fraction
 from roost.worker.gpu.devices import MAX_FRACTION, WITHOUT_GPUS
 
 # Without a fraction, vLLM takes this share of a GPU. If it can measure its cache, it takes all that is free but a margin instead.
@@ -48,5 +49,12 @@ def on_unified_memory(spec: ModelSpec, size_bytes: int) -> ModelSpec:
     if spec.gpus == 0:
         return replace(spec, gpu_setup=WITHOUT_GPUS)
     memory = psutil.virtual_memory()
-    fraction = cpu_fraction(size_bytes, memory.available if counts_free_memory(spec) else memory.total)  # its other processes use it too
-    return replace(spec, gpu_setup=GpuSetup(devices=("0",), fraction=fraction, split=(1,), is_unified=True))
+    setup = GpuSetup(devices=("0",), split=(1,), is_unified=True)
+    if not counts_free_memory(spec):
+        return replace(spec, gpu_setup=replace(setup, fraction=cpu_fraction(size_bytes, memory.total)))  # its other processes use it too
+    if spec.auto_size is not None and spec.auto_size.size_bytes:
+        size_bytes -= round(spec.auto_size.buffer_bytes / (1 - GROWTH_SHARE))  # they are outside its share
+    fraction = cpu_fraction(size_bytes, memory.available)
+    if stated := stated_fraction(spec)[1]:  # it means a share of all the memory, whatever its neighbours have taken
+        fraction = min(fraction, stated * memory.total / memory.available)
+    return replace(spec, gpu_setup=replace(setup, fraction=fraction, reserved_bytes=size_bytes))

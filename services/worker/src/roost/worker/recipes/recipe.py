@@ -11,6 +11,7 @@ from roost.worker.engines.command.cpu_memory import cpu_size
 from roost.worker.engines.command.families.parsers import TOOL_FLAG
 from roost.worker.engines.gguf.pooling import pooling_of
 from roost.worker.engines.server_flags import has_flag, makes_pooling_model, stated_fraction
+from roost.worker.gpu.shares import SGLANG_BUFFER_BYTES
 from roost.worker.recipes.facts import NO_FINDINGS, Facts, Machine, ServerRam
 from roost.worker.recipes.gpu_placement import place_on_gpus, uses_gpu
 from roost.worker.recipes.layouts import GpuSpace
@@ -134,9 +135,15 @@ def _on_host(spec: ModelSpec, ram: ServerRam | None, machine: Machine) -> ModelS
 
 
 def _fraction_bytes(spec: ModelSpec, machine: Machine) -> int:
-    """Return the unified memory of a vLLM server that states its fraction, or 0. SGLang's is of what is free, so it needs all of that."""
-    share_bytes = 0 if counts_free_memory(spec) else round(stated_fraction(spec)[1] * machine.unified_bytes)
-    return min(machine.open_bytes, cpu_size(share_bytes)) if share_bytes else 0
+    """Return the unified memory of a server that states its fraction, or 0."""
+    share_bytes = round(stated_fraction(spec)[1] * machine.unified_bytes)
+    if not share_bytes:
+        return 0
+    if counts_free_memory(spec):
+        if spec.command:  # its fraction is of what is free, and only a preset's can be converted
+            return 0
+        share_bytes += SGLANG_BUFFER_BYTES
+    return min(machine.open_bytes, cpu_size(share_bytes))
 
 
 def _on_gpus(spec: ModelSpec, facts: Facts, machine: Machine, space: GpuSpace, *, is_whole: bool) -> ModelSpec:
