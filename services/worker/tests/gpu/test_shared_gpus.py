@@ -9,10 +9,11 @@ from gpu_worker import CARD, gpu_worker, holders, preset, seen_by, server
 from server_worker import complete, eventually, ready, stand_in
 from stand_in_gpus import MB
 
-from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.errors import ModelLoadFailed, NoCapacity
 from roost.cluster.replica import Replica
 from roost.worker.core import time_estimates
-from roost.worker.core.cache.residency import Residency
+from roost.worker.core.cache.residency import Cause, Residency
+from roost.worker.engines.command import startup
 from roost.worker.hosting import start_timeouts
 
 pytestmark = pytest.mark.slow
@@ -72,7 +73,8 @@ async def test_an_overdue_start_lets_a_neighbour_load_and_neither_size_changes(t
 async def test_a_hung_start_ends_only_for_a_load_that_needs_its_memory(tmp_path, server_gpus, monkeypatch):
     gpus = server_gpus(CARD)
     monkeypatch.setattr(start_timeouts, "HANG_CHECK_S", 0.02)
-    monkeypatch.setattr(time_estimates, "MIN_BUSY_HUNG_S", 0.0)
+    monkeypatch.setattr(time_estimates, "HUNG_IDLE_S", 0.01)
+    monkeypatch.setattr(startup, "STALL_S", 0.2)
     others = preset("small", tmp_path, "vllm", 'size = "20MB"') + preset("large", tmp_path, "vllm", 'size = "60MB"')
     async with gpu_worker(tmp_path, gated("a", tmp_path, "50MB") + others) as running:
         monkeypatch.setattr(running.runtime.core.expected, "overdue_start_s", lambda residency: 0.1 if residency.model == "a" else 600.0)
@@ -86,16 +88,49 @@ async def test_a_hung_start_ends_only_for_a_load_that_needs_its_memory(tmp_path,
         assert "large" in ready(running)
 
 
+async def test_a_pinned_models_restart_hangs_and_nobody_waits_for_it(tmp_path, server_gpus, monkeypatch):
+    gpus = server_gpus(CARD)
+    monkeypatch.setattr(startup, "STALL_S", 0.2)
+    others = preset("small", tmp_path, "vllm", 'size = "20MB"') + preset("large", tmp_path, "vllm", 'size = "60MB"')
+    async with gpu_worker(tmp_path, gated("a", tmp_path, "50MB") + others, vllm_spare=False) as running:
+        monkeypatch.setattr(running.runtime.core.expected, "overdue_start_s", lambda _: 86_400.0)
+        (tmp_path / "gate").touch()
+        await running.runtime.load("a", is_pinned=True)
+        (tmp_path / "gate").unlink()
+        before = holders(gpus)[0]
+        restart = asyncio.create_task(running.runtime.reload("a", Cause("changed")))
+        await eventually(lambda: holders(gpus)[0] - before)
+        await complete(running, "small")
+        with pytest.raises(NoCapacity):  # at once, so that another worker can answer
+            await complete(running, "large")
+        assert not restart.done()
+        (tmp_path / "gate").touch()
+        await restart
+
+
 async def test_a_slow_start_is_given_time_while_it_works_and_more_after_each_failure(tmp_path, server_gpus, monkeypatch):
     server_gpus(CARD)
     async with gpu_worker(tmp_path, gated("a", tmp_path)) as running:
         expected, start = running.runtime.core.expected, Residency(1, Replica("a"), MB)
         monkeypatch.setattr(expected, "start_s", lambda residency: 50.0)
-        assert not expected.is_hung(start, 600.0, idle_s=0.0, strikes=0)
         assert not expected.is_hung(start, 100.0, idle_s=100.0, strikes=0)
         assert expected.is_hung(start, 200.0, idle_s=100.0, strikes=0)
-        assert expected.is_hung(start, 1000.0, idle_s=0.0, strikes=0)
+        assert not expected.is_hung(start, 100_000.0, idle_s=0.0, strikes=0)
         assert not expected.is_hung(start, 1000.0, idle_s=100.0, strikes=1)
+
+
+async def test_a_load_waits_for_memory_that_another_program_took_while_it_waited_for_its_turn(tmp_path, server_gpus):
+    gpus, gate = server_gpus(CARD), tmp_path / "gate"
+    first = preset("a", tmp_path, "sglang", f'size = "30MB"\nargs = ["gate={gate}"]')
+    async with gpu_worker(tmp_path, first + server("b", tmp_path, 40)) as running:
+        starting = asyncio.create_task(complete(running, "a"))
+        await eventually(lambda: gpus.used(0))
+        waiting = asyncio.create_task(complete(running, "b"))
+        await eventually(lambda: len(list(running.runtime.core.cache.resident)) == 2)
+        gpus.take(0, 35 * MB)
+        gate.touch()
+        await asyncio.gather(starting, waiting)
+        assert (ready(running), gpus.failures()) == ({"b"}, [])
 
 
 async def test_the_wait_for_a_gpu_is_neither_load_time_nor_limited_by_the_load_timeout(tmp_path, server_gpus, monkeypatch):

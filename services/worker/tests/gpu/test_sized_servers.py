@@ -412,3 +412,17 @@ async def test_a_start_teaches_nothing_if_another_program_takes_memory_during_it
             await eventually(lambda: any(each["event"] == "cache_size_read" for each in logs))
         assert bool(running.runtime.preparation.recipes["a"].facts.findings.last_cache[1]) == (not other_gb)
         gpus.take(0, 0)
+
+
+async def test_without_process_ids_activations_above_the_estimate_are_learned_at_the_second_start(tmp_path, cards):
+    cards(hides_pids=True)
+    catalogue = many(tmp_path, "bcde") + unsized("a", tmp_path, f"activations={7 * GB}", takes_gb=24, weights_gb=20)
+    async with worker(tmp_path, catalogue) as running:
+        learned = []
+        for _ in range(2):
+            with capture_logs() as logs:
+                await ask(running, "a")
+                await eventually(lambda: any(each["event"] == "cache_size_read" for each in logs))
+            learned.append(bool(running.runtime.preparation.recipes["a"].facts.findings.last_cache[1]))
+            await running.runtime.unload("a")
+        assert learned == [False, True]

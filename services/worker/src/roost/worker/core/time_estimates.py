@@ -12,7 +12,6 @@ from roost.worker.core.timings import MIN_OVERDUE_S, MeasuredTimes, overdue_afte
 
 OVERDUE_LOADS: Final = 3.0
 HUNG_IDLE_S: Final = 60.0  # a start that waits for a slow hub does not pause that long
-MIN_BUSY_HUNG_S: Final = 900.0  # a deadlock may keep a core busy, but a large model's start takes up to 10 minutes
 TRIAL_LOADS: Final = 5
 MIN_TRIAL_S: Final = 600.0  # a start that must compile again takes minutes, however short the others were
 TRIAL_SHARE: Final = 0.5
@@ -82,13 +81,11 @@ class TimeEstimates:
         return OVERDUE_LOADS * self.start_s(residency) + MIN_OVERDUE_S
 
     def is_hung(self, residency: Residency, now: float, *, idle_s: float, strikes: int) -> bool:
-        """Return whether to give up on a load if another needs its memory. It has shown no sign of work for `idle_s`.
+        """Return whether to give up on a load if another needs its memory. It has been seen to do nothing for `idle_s`.
 
-        The patience doubles for each of the `strikes`, the starts that were given up before, so that a slow one ends some day.
+        The idle time must double for each of the `strikes`, the starts that were given up before, so that a slow one ends some day.
         """
-        overdue_s, factor = self.overdue_start_s(residency), 2.0**strikes
-        patience_s = overdue_s if idle_s >= factor * HUNG_IDLE_S else factor * max(MIN_BUSY_HUNG_S, 2 * overdue_s)
-        return now - residency.load_started_at > patience_s
+        return idle_s >= 2.0**strikes * HUNG_IDLE_S and self.remaining_start(residency, now).is_overdue
 
     def step_s(self, name: str) -> float:
         """Return how long one step of an agent is likely to take."""

@@ -65,6 +65,9 @@ class GpuLoads:
         self._space = space
         self._logs = logs
         self._usages: dict[int, ModelGpuUsage] = {}  # by the key of the model's cache entry
+        self._odd_starts: dict[
+            str, list[int]
+        ] = {}  # by model: the unused part of its limit on each GPU, if its last start seemed disturbed
 
     def set_pools(self, pools: tuple[MemoryPool, ...]) -> None:
         """Take in a new measurement of the memory available to models."""
@@ -179,6 +182,7 @@ class GpuLoads:
         """Return whether other programs changed their memory much while a sized server started, so that it may have taken it for its own.
 
         Without process ids, the sign is that its GPUs have gained more than its limit, or less than that without its activations.
+        If 2 starts in a row deviate by the same amount, the estimate is wrong instead.
         """
         if spec.auto_size is None:
             return False
@@ -189,7 +193,11 @@ class GpuLoads:
             return False
         late_bytes = spec.auto_size.buffer_bytes // len(usage.cards)
         unused = [limit_bytes - usage.measured[gpu] for gpu, limit_bytes in usage.limit_bytes.items()]
-        return any(not -noise_bytes <= each <= late_bytes + noise_bytes for each in unused)
+        before = self._odd_starts.pop(spec.name, [])
+        if all(-noise_bytes <= each <= late_bytes + noise_bytes for each in unused):
+            return False
+        self._odd_starts[spec.name] = unused
+        return len(before) != len(unused) or any(abs(now - then) > noise_bytes for now, then in zip(unused, before, strict=True))
 
     def _measured(self, started: ModelSpec, peaks: tuple[int, ...], is_complete: bool) -> None:  # noqa: FBT001
         history = self._recipes[started.as_replica].facts.gpu

@@ -1,7 +1,7 @@
 """Let one model at a time start, sleep, wake or stop on each GPU.
 
 vLLM and SGLang size their KV cache from how a GPU's free memory changes while they start, so another process's change misleads them.
-A start that is overdue goes on, but gives up its turn. It and the changes beside it are then marked, so that no size is learned from them.
+An overdue or idle start goes on, but gives up its turn. It and the changes beside it are then marked, so that they teach no size.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ class GpuTurns:
         self._clock = clock
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._changing: dict[Residency, frozenset[int]] = {}  # with their GPUs
+        self._held: dict[Residency, ExitStack] = {}  # the locks of each of those
 
     @property
     def is_busy(self) -> bool:
@@ -41,6 +42,11 @@ class GpuTurns:
                 residency.load_started_at = self._clock()
             yield
 
+    def give_up(self, residency: Residency) -> None:
+        """Let other models change a model's GPUs, although its own change goes on."""
+        if (locks := self._held.get(residency)) is not None:
+            locks.close()
+
     @asynccontextmanager
     async def _hold(self, residency: Residency, own: frozenset[int], overdue_s: float | None) -> AsyncIterator[None]:
         """Wait for the GPUs with these indexes, and keep other models' changes off them during the block, or for `overdue_s` of it."""
@@ -53,6 +59,8 @@ class GpuTurns:
                     other.has_shared_turn = residency.has_shared_turn = True
             self._changing[residency] = own
             cleanup.callback(self._changing.pop, residency)
+            self._held[residency] = locks
+            cleanup.callback(self._held.pop, residency)
             if own and overdue_s is not None:
                 cleanup.callback(asyncio.get_running_loop().call_later(overdue_s, locks.close).cancel)
             yield

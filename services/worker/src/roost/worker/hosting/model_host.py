@@ -115,7 +115,7 @@ class ModelHost:
         self.corrections = ServerCorrections(recipes, reports.logs, driver.core.cache)
         self.server_loads = ServerLoads(driver.core, self.corrections, clock)
         self.stops = ModelStops(driver, recipes, weights, clock)
-        self.timeouts = StartTimeouts(driver.core, reports.logs, clock, load_timeout_s)
+        self.timeouts = StartTimeouts(driver.core, self._turns, reports.logs, clock, load_timeout_s)
         self.loader = ModelLoader(
             driver.core,
             engines,

@@ -89,6 +89,9 @@ class ModelLoader:
             wanted = residency.holding.on(()) if residency.is_retry else recipe.holding
             raise WrongMemoryEstimate(wanted, is_retry=residency.is_retry)
         async with self._turns.take(residency, recipe.spec, is_start=True):
+            # Memory that another program takes during a neighbour's start is seen only when that start ends.
+            if not residency.is_retry and self._core.cache.budget.is_overbooked(residency.cards):
+                raise WrongMemoryEstimate(self._recipes[residency.replica].holding, is_retry=False)
             return await self._load_now(residency, recipe)
 
     async def _load_now(self, residency: Residency, recipe: ModelRecipe) -> LoadedModel:

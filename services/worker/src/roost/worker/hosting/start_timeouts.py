@@ -10,6 +10,7 @@ from roost.cluster.replica import Replica
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.worker_core import WorkerCore
 from roost.worker.engines.logs import ModelLogs
+from roost.worker.hosting.gpu_turns import GpuTurns
 
 HANG_CHECK_S = 5.0
 
@@ -17,8 +18,9 @@ HANG_CHECK_S = 5.0
 class StartTimeouts:
     """Keeps the deadline of each load in progress."""
 
-    def __init__(self, core: WorkerCore, logs: ModelLogs, clock: Callable[[], float], load_timeout_s: float) -> None:
+    def __init__(self, core: WorkerCore, turns: GpuTurns, logs: ModelLogs, clock: Callable[[], float], load_timeout_s: float) -> None:
         self._core = core
+        self._turns = turns
         self._logs = logs
         self._clock = clock
         self._load_timeout_s = load_timeout_s
@@ -57,8 +59,11 @@ class StartTimeouts:
                 timeout.reschedule((timeout.when() or 0.0) + seconds)
 
     def set_idle_start(self, replica: Replica, seconds: float) -> None:
-        """Record for how long a starting server has shown no sign of work."""
+        """Record for how long a starting server has been seen to do nothing. An idle one makes nobody wait for its GPUs' turn."""
         self._idle_starts[replica] = seconds
+        for residency in self._loading:
+            if seconds and residency.replica == replica:
+                self._turns.give_up(residency)
 
     async def _end_if_hung(self, residency: Residency) -> str:
         """Wait until a load seems to hang and another one needs its memory. Then let it time out, and return why."""

@@ -62,6 +62,10 @@ class MemoryBudget:
                 ],
             )
 
+    def is_overbooked(self, cards: Sequence[int]) -> bool:
+        """Return whether one of these GPUs has less capacity than its models have reserved."""
+        return any(self._taken.cards[card] > self._limits[1 + card].capacity_bytes for card in cards)
+
     def unreserved(self, cards: Sequence[int]) -> list[int]:
         """Return the bytes that no model has reserved on each of these GPUs, and then in RAM."""
         free = self._free((), self.share.now_bytes)

@@ -215,9 +215,11 @@ class ServerStarter:
         timeout_s = float(request.spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
         limit_s = self._context.trial_timeout_s(request.spec)
         async with task_scope() as tasks:
-            watching = [tasks.create_task(watch_downloads(server.process, clock.discount))]
-            if not request.spec.stop_command:  # a container's processes cannot be seen
-                watching.append(tasks.create_task(watch_work(server.process, output, partial(self._context.on_idle_start, request.spec))))
+            on_idle = partial(self._context.on_idle_start, request.spec)
+            watching = [
+                tasks.create_task(watch_downloads(server.process, clock.discount)),
+                tasks.create_task(watch_work(request.spec, server.process, output, on_idle)),
+            ]
             probing = wait_ready(server.process, request.client, request.server, request.line.ready_path, timeout_s)
             why = await (unless_stalled(server.process, probing, lambda: clock.elapsed_s > limit_s) if server.speedups else probing)
             for task in watching:

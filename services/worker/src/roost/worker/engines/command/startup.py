@@ -7,7 +7,9 @@ from typing import Final
 
 import aiohttp
 
+from roost.cluster.model_spec import ModelSpec
 from roost.infra.http.client import HttpClient, parse_url
+from roost.worker.engines.command.command_line import has_remote_workers, needs_port
 from roost.worker.engines.command.declaration import PORT_IS_READY
 from roost.worker.engines.command.freeze_check import BUSY_DISK_BYTES_S
 from roost.worker.engines.command.server_process import ProcessUse, ServerProcess
@@ -25,6 +27,8 @@ DOWNLOAD_POLL_S: Final = 1.0
 STALL_S: Final = 20.0  # without CPU time or disk IO; a start that waits for a slow hub does not pause that long
 STALL_SAMPLES: Final = 10
 PROGRESS_CPU_S: Final = 0.2  # a waiting server's timers use less in STALL_S
+PROGRESS_BYTES: Final = 20_000_000
+MAX_CLIENT_BYTES: Final = 300_000_000  # a client takes far less memory, and a server with PyTorch takes more
 _WRONG_PATH: Final = (401, 403, 404, 405)
 
 
@@ -63,14 +67,22 @@ async def unless_stalled(process: ServerProcess, step: Coroutine[None, None, str
     return running.result()
 
 
-async def watch_work(process: ServerProcess, output: ModelLog, on_idle: Callable[[float], None]) -> None:
-    """Until cancelled, pass `on_idle` the seconds for which a starting server has used no CPU or disk, and has written no line."""
+async def watch_work(spec: ModelSpec, process: ServerProcess, output: ModelLog, on_idle: Callable[[float], None]) -> None:
+    """Until cancelled, pass `on_idle` the seconds for which a starting server has been seen to do nothing, and has written no line.
+
+    That is 0 while its work may be out of sight. An entry that needs a port may run only a client, such as `docker run` or `ssh`.
+    """
     idle_s, before, lines = 0.0, ProcessUse(0, 0.0), output.count
     on_idle(idle_s)
-    while True:
+    while not has_remote_workers(spec):
         await asyncio.sleep(STALL_S)
         use = await asyncio.to_thread(process.measure)
-        idle_s = 0.0 if _has_worked(before, use) or output.count > lines else idle_s + STALL_S / cpu_slowdown()
+        may_be_client = needs_port(spec) and use.memory_bytes < MAX_CLIENT_BYTES
+        has_grown = use.memory_bytes - before.memory_bytes >= PROGRESS_BYTES  # a mapped file on a network disk shows no IO
+        if may_be_client or has_grown or _has_worked(before, use) or output.count > lines:
+            idle_s = 0.0
+        else:
+            idle_s += STALL_S / cpu_slowdown()
         before, lines = use, output.count
         on_idle(idle_s)
 
