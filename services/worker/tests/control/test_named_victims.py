@@ -123,9 +123,9 @@ async def test_a_command_cancels_the_load_of_a_named_victim() -> None:
         await here.runtime.load("a")
         here.engine.hold_loads()
         spare = asyncio.create_task(execute_load(here, "b"))
-        await here.until(lambda: here.engine.loads["b"] > 0)
+        await here.engine.until_loading("b")
         first = asyncio.create_task(execute_load(here, "c", "b"))
         assert await spare == "NO_CAPACITY"
-        await here.until(lambda: here.engine.loads["c"] > 0)
+        await here.engine.until_loading("c")
         here.engine.let_loads()
         assert (await first, resident(here), here.engine.cancelled_loads) == ("", "ac", ["b"])

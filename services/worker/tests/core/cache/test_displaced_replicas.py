@@ -50,6 +50,12 @@ def test_a_start_that_is_to_be_pinned_keeps_its_memory(core):
         displace(core)
 
 
+def test_a_start_goes_on_if_the_command_may_evict_others(core):
+    core.commands.preload(SPARE, 1.0)
+    core.commands.preload(NEW, 2.0, leaving=Victims((SPARE,)))
+    assert (core.cache.get(SPARE).stage, core.cache.get(OTHER).stage) == (Stage.LOADING, Stage.CLOSING)
+
+
 def test_a_request_that_cannot_leave_is_served_before_the_replica_goes(core):
     job = core.arrive(Request("spare", can_reroute=False), 1.0)
     displace(core)

@@ -8,7 +8,7 @@ from roost.cluster.replica import Replica
 class Victims(NamedTuple):
     """The replicas that a worker should evict first if it lacks memory to load another."""
 
-    in_place_of: tuple[Replica, ...] = ()  # evicted first, once their requests finish
+    in_place_of: tuple[Replica, ...] = ()  # evicted first, once their requests finish; with `evicts_no_other`, also while they load
     spare_copies: tuple[Replica, ...] = ()  # evicted next, if idle
     evicts_no_other: bool = False  # if those free too little, reject the load instead of using the worker's eviction policy
 

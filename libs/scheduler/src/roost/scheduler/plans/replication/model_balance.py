@@ -84,7 +84,7 @@ class ModelBalance:
 
     def _may_evict(self, resident: str, request: PlacementRequest, candidate: Candidate) -> bool:
         """Return whether the loaded model `resident` is quiet enough to be evicted for another replica of the request's model."""
-        eviction, model, replicas = self._eviction, request.model, len(self._fleet.ready_on(resident))
+        eviction, model, replicas = self._eviction, request.model, self._fleet.working_count(resident)
         is_rare = eviction.demand.rate(resident, eviction.now) * eviction.estimates.loads.full_load_s(candidate, resident) <= 1.0
         hot_utilization, utilization = eviction.replica_utilization(candidate, model), eviction.replica_utilization(candidate, resident)
         is_overloaded = hot_utilization > self._tuning.overload_utilization and eviction.demand.queued(model) > 0
@@ -94,14 +94,13 @@ class ModelBalance:
             and not (request.tenant is not None and self._fleet.rules.apply("tenant-housing"))  # `resident` may serve another tenant
         )
         may_lose_last_replica = (is_rare or is_overloaded) if len(candidate.ready) > 1 else may_lose_dedicated_worker
-        if (replicas == 1 and not may_lose_last_replica) or self._claims.keeps_from_spare(resident):
+        if (replicas <= 1 and not may_lose_last_replica) or self._claims.keeps_from_spare(resident):
             return False
         return utilization * replicas / max(1, replicas - 1) <= self._tuning.housing_victim_ratio * hot_utilization
 
     def _evictable(self, candidate: Candidate) -> Iterator[Victim]:
-        return islice(
-            (each for each in self._eviction.victims(candidate) if not self._fleet.is_at_min_replicas(each.replica.model)), MAX_CHECKED
-        )
+        ready = (each for each in self._eviction.victims(candidate) if each.replica.model in candidate.record_of(each.replica).ready)
+        return islice((each for each in ready if not self._fleet.is_at_min_replicas(each.replica.model)), MAX_CHECKED)
 
 
 def is_stable(candidate: Candidate) -> bool:

@@ -122,7 +122,7 @@ class WorkBalance:
             return False
         if self._eviction.demand.queued(model) or candidate.state.models[model].queued:  # its slots are full, which `load_of` omits
             return False
-        if len(fleet.ready_on(model)) > 1:
+        if fleet.working_count(model) > 1:
             return self._is_spare(candidate, model, request, now)
         if request.tenant is not None or candidate.state.models[model].in_flight:  # the model may serve another tenant
             return False
@@ -130,7 +130,7 @@ class WorkBalance:
 
     def _must_move(self, candidate: Candidate, model: str, now: float) -> bool:
         """Return whether this is a model's last replica, and its next request would soon load it again."""
-        if len(self._fleet.ready_on(model)) > 1:
+        if self._fleet.working_count(model) > 1:
             return False
         if self._costs.claims.keeps_from_spare(model):
             return True

@@ -71,8 +71,7 @@ class LoadCommands:
         replica = replica_for(self._cache, spec) if isinstance(name, str) else Replica(spec.name, name.number)
         if replica not in self._cache.replicas_of(spec.name) and not can_start(self._cache, spec, replica):
             raise no_gpu_for_replica(replica)
-        pinning = {each.replica for each in self._dispatcher.preloads if each.is_pinned}
-        named = tuple([each for each in leaving.in_place_of if each not in pinning])
+        named = self._displaceable(leaving)
         in_place_of = named + self._cache.idle_of(leaving.spare_copies)  # a busy model would block all loads until it is idle
         if leaving.evicts_no_other and not self._cache.fits(replica, spec.memory_bytes, in_place_of, spec.footprint):
             raise NoCapacity(f"the memory planned for {spec.name} is no longer free", PRELOADS_RETRY_S)
@@ -93,6 +92,13 @@ class LoadCommands:
             if victim.is_draining:
                 self._hurry_out(victim, spec.name, now)
         return preload
+
+    def _displaceable(self, leaving: Victims) -> tuple[Replica, ...]:
+        """Return the named victims, without the loads that must go on: those to be pinned, and all if the load may evict others instead."""
+        kept = {each.replica for each in self._dispatcher.preloads if each.is_pinned}
+        if not leaving.evicts_no_other:
+            kept.update([each.replica for each in self._cache.resident if each.stage is Stage.LOADING])
+        return tuple([each for each in leaving.in_place_of if each not in kept])
 
     def _hurry_out(self, victim: Residency, successor: str, now: float) -> None:
         """Move a draining replica's queued requests to its siblings, and cancel the commands that load it."""
