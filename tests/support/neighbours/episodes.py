@@ -130,6 +130,43 @@ async def overlong_prompt(world):
         world.check(not starts, rules.NO_WISH, f"a prompt beyond the context has started {starts}")
 
 
+async def overlong_prompt_before_load(world):
+    model = await newcomer(world)
+    if model.kind.route == CHAT:
+        call = await world.ask(model, model.kind.context + 100, must_answer=False)
+        world.check(call.error == "context_length_exceeded", rules.ANSWERED, call)
+        starts = [str(server) for server in model.servers if server.started_at > call.began_at]
+        world.check(not starts, rules.NO_WISH, f"a prompt beyond the context has started {starts}")
+
+
+async def long_response(world):
+    """A model gets a generous output limit beside models in use: first for a short response, and then for one beyond its cache."""
+    cases = [
+        (model, length)
+        for model in serving(world)
+        for length in (36_000, 50_000, 90_000)
+        if model.kind.route == CHAT and length < model.kind.context and any(model.fits(card, length + 3000) for card in world.cards)
+    ]
+    if not cases:
+        return
+    beyond_cache = [(model, length) for model, length in cases if all(server.context_tokens < length for server in model.running)]
+    model, length = world.rng.choice(beyond_cache or cases)
+    limit = world.rng.choice((None, length + 1000, model.kind.context))
+    fields = {
+        "stream_options": {"include_usage": True},
+        "temperature": world.rng.choice((0, 1)),
+        **({"max_tokens": limit} if limit else {}),
+    }
+    if world.rng.random() < 0.5:
+        fields["response_format"] = {"type": "text"}  # such a stream cannot be continued
+    async with busy(world, [other for other in serving(world) if other is not model][:4]):
+        world.check(not (await world.ask_for_length(model, 10, **fields)).error, rules.ANSWERED, "a short response has failed")
+        call = await world.ask_for_length(model, length, **fields)
+        if call.error == "generation_interrupted" and "response_format" in fields and fields["temperature"]:
+            call = await world.ask_for_length(model, length, **fields)
+    world.check(not call.error, rules.ANSWERED, call)
+
+
 async def add_model(world, kind=KINDS["0.6b"], **fields):
     """Add a model to the catalogue's file."""
     name = f"new-{len(world.models)}"
@@ -282,3 +319,4 @@ async def rest(world):
 
 
 DRAWN = (documents, long_prompt, long_prompt, overlong_prompt, failed_start, hung_start, pasted_flags, background, rush, rush, rounds)
+OF_LENGTHS = ([], [long_response], [overlong_prompt_before_load, long_response])

@@ -118,6 +118,7 @@ class Model:
         if not source.exists():
             source.mkdir()
             (source / "config.json").write_text(json.dumps(self.kind.config | {"torch_dtype": "bfloat16"}))
+            (source / "tokenizer.json").touch()
             with (source / "model.safetensors").open("wb") as sparse:
                 sparse.truncate(int(self.kind.weights_bytes))
         args = [*self.kind.args, *self.pasted]

@@ -168,6 +168,21 @@ class Neighbourhood(World):
             self.check(call.text == answer_to(text[:40], count), ANSWERED, f"{call} has the wrong text {call.text!r}")
         return call
 
+    async def ask_for_length(self, model, length, **fields):
+        """Ask a chat model for an answer that ends by itself after `length` tokens. It gets all of that or an error."""
+        text = f"{f'length={length}':<40}"
+        model.longest_tokens = max(model.longest_tokens, length)
+        self.open.append(ask := Ask(model, length))
+        try:
+            call = await self._send(model, "ada", text, fields)
+        finally:
+            self.open.remove(ask)
+        self.note(f"{length} tokens from {model.name}, with {fields}: {call}")
+        detail = f"{call} has {len(call.text) // 4} of {length} tokens, and counts {call.tokens}"
+        self.check(call.error or call.text == answer_to(text, length), ANSWERED, detail)
+        self.check(call.error or call.tokens[::2] == (11, length), ANSWERED, detail)
+        return call
+
     async def _send(self, model, key, text, fields):
         route = model.kind.route
         if route == TRANSCRIBE:

@@ -21,6 +21,7 @@ from roost.infra.telemetry.metrics import ServiceMetrics
 from roost.worker import app
 from roost.worker.control.resources import read_ahead
 from roost.worker.engines.command import launch
+from roost.worker.execution import prompt_length
 from roost.worker.gpu import discovery, health, monitor
 from roost.worker.settings import WorkerSettings
 
@@ -49,7 +50,7 @@ LAZY_MODULES = ("anyio._backends._asyncio", "httpcore", "tomllib", "roost.coordi
 
 
 def install():
-    """Put the stand-ins in the place of GPUs, processes and Unix sockets."""
+    """Put the stand-ins in the place of GPUs, processes, tokenizers and Unix sockets."""
 
     async def connect(connector, *_):
         try:
@@ -60,7 +61,11 @@ def install():
     async def open_gpu(*_, **__):
         return ""
 
+    async def count_tokens(query):
+        return sum(len(text) for _, text in query.texts) // 4
+
     cards.install()
+    prompt_length.count_in_child = count_tokens
     read_ahead.read_files = lambda *_: 0  # the weights are sparse files of their real sizes
     launch.ServerProcess = Server
     client._UnixConnector._create_connection = connect
@@ -120,6 +125,7 @@ def play(seed, folder):
     rng, loop = random.Random(f"scene {seed}"), NetworkLoop(random.Random(f"delays {seed}"))
     first = draw_cards(rng, "worker-0", rng.choice((1, 1, 1, 2, 2, 3, 4, 4, 6, 8)))
     played = [episodes.rounds, *rng.sample(episodes.DRAWN, 2), episodes.rest]
+    played[-1:-1] = random.Random(f"lengths {seed}").choice(episodes.OF_LENGTHS)
     if rng.random() < 0.1:
         draw_cards(rng, "worker-1", rng.choice((1, 2)))
         played[0] = episodes.another_machine

@@ -1,12 +1,14 @@
 """A stand-in for the processes of vLLM and SGLang, which takes its memory in the order and by the rules of their source.
 
-A token has 4 characters. To add a fault, name it in `FAULTS` and act on it in the step where the real server meets it.
+A token has 4 characters. An answer runs to its limit, unless the question has "length=TOKENS". To add a fault, name it in `FAULTS`
+and act on it in the step where the real server meets it.
 """
 
 import asyncio
 import itertools
 import json
 import math
+import re
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -22,6 +24,7 @@ NCCL_BYTES = 400_000_000  # on each of several cards, outside the fraction
 MARGIN_BYTES = 2**30  # that vLLM 0.36 leaves free
 STEP_TOKENS = 8192  # the longest step of a prefill, which takes all activations
 PREFILL_S, TOKEN_S = 5e-5, 2.0  # for one token; slow tokens keep a server busy with few events
+BURST_TOKENS = 5000  # in each event of an answer with a length
 SLEEP_S = 3.0
 SOCKET_PORT = 1  # a Unix socket is a host of the virtual network
 FAULTS = {
@@ -280,6 +283,8 @@ class Server:
             return error(400, f"Input length ({tokens} tokens) exceeds the maximum allowed length ({limit} tokens). {too_long(limit)}")
         if tokens >= limit:
             return error(400, f"{too_long(limit)} However, your prompt contains at least {limit + 1} input tokens")
+        if message := self._why_limit_too_high(tokens, limit_of(body)):
+            return error(400, message)
         if body.get("stream") and self.freeze != "process":
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n")
         self._requests += 1
@@ -298,6 +303,18 @@ class Server:
         }
         return replies[self.model.kind.route]
 
+    def _why_limit_too_high(self, tokens, max_tokens):
+        """SGLang checks a limit against the model's context. vLLM 0.36 checks it alone, and older ones with the prompt."""
+        context = self.model.kind.context if self.is_sglang else self.context_tokens
+        if self.is_sglang and tokens + max_tokens > context:
+            start = f"Requested token count exceeds the model's maximum context length of {context} tokens."
+            return f"{start} You requested {tokens} tokens from the input messages and {max_tokens} tokens for the completion."
+        if max_tokens > context:
+            return f"max_tokens={max_tokens} cannot be greater than max_model_len=max_total_tokens={context}."
+        if tokens + max_tokens > context and not self.world.measures_cache:
+            return f"{too_long(context)} However, you requested {max_tokens} output tokens and your prompt contains {tokens} input tokens"
+        return ""
+
     async def _compute(self, seconds, reader):
         await asyncio.sleep(seconds)
         if self.freeze:
@@ -307,8 +324,12 @@ class Server:
             raise ConnectionResetError
 
     async def _generate(self, body, tokens, reader, writer):
-        messages, count = body["messages"], body.get("max_tokens") or body["max_completion_tokens"]
+        messages, count = body["messages"], min(limit_of(body) or math.inf, self.context_tokens - tokens)
         begun = text_of(messages[-1]) if messages[-1]["role"] == "assistant" else ""
+        reason, step = "length", 1
+        if stated := re.match(r"length=(\d+)", text_of(messages[0])):
+            left, step = int(stated[1]) - len(begun) // 4, BURST_TOKENS
+            count, reason = (left, "stop") if left <= count else (count, "length")
         answer = answer_to(text_of(messages[0])[:40], len(begun) // 4 + count)[len(begun) :]
         identity = {"id": "chatcmpl-1", "created": 1, "model": body["model"]}
         usage = {"prompt_tokens": tokens, "completion_tokens": count, "total_tokens": tokens + count}
@@ -321,15 +342,19 @@ class Server:
         def event(choices, **more):
             return f"data: {json.dumps({**identity, 'object': 'chat.completion.chunk', 'choices': choices, **more})}\n\n"
 
-        for done in range(count):
+        for done in range(0, count, step):
             await self._compute(TOKEN_S if done else 0, reader)
-            send(event([{"index": 0, "delta": {"content": answer[4 * done : 4 * done + 4]}, "finish_reason": None}]))
+            send(event([{"index": 0, "delta": {"content": answer[4 * done : 4 * (done + step)]}, "finish_reason": None}]))
         if not body.get("stream"):
-            choice = {"index": 0, "message": {"role": "assistant", "content": answer}, "finish_reason": "length"}
+            choice = {"index": 0, "message": {"role": "assistant", "content": answer}, "finish_reason": reason}
             return {**identity, "object": "chat.completion", "choices": [choice], "usage": usage}
-        send(event([{"index": 0, "delta": {}, "finish_reason": "length"}]) + event([], usage=usage) + "data: [DONE]\n\n")
+        send(event([{"index": 0, "delta": {}, "finish_reason": reason}]) + event([], usage=usage) + "data: [DONE]\n\n")
         send("")
         return None
+
+
+def limit_of(body):
+    return body.get("max_tokens") or body.get("max_completion_tokens") or 0
 
 
 def tokens_of(body):

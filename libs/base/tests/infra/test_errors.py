@@ -37,6 +37,7 @@ ONE_OF_EACH: list[RoostError] = [
     errors.ModelInUse("llama-7b", 3),
     errors.StaleAttempt(1, 3),
     errors.ReaderStalled(60.0),
+    errors.ResponseCut("llama-7b", "it cannot be continued"),
     errors.NoCapacity("the queue is full", 1.5),
     errors.QuotaExceeded("ada", "5 tokens per day", "2030-01-01T00:00:00Z", 60.0),
     errors.UnknownEntry("key", "ada", ["adam"]),

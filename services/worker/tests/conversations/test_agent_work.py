@@ -189,13 +189,16 @@ async def test_random_agent_work_gives_the_answers_of_a_fresh_prefill_and_keeps_
             assert text == (await ask(running, messages, "fresh", cache_prompt=False))[0]
 
 
-@pytest.mark.parametrize("api", ["completions", "chat", "messages"])
+@pytest.mark.parametrize("api", ["completions", "chat", "messages", "responses"])
 async def test_a_prompt_that_no_tokenizer_could_fit_is_rejected_without_a_load(tmp_path, api):
     path, text = TINY_KINDS["dense"](tmp_path / "m.gguf", only_words=True), "word " * 40_000
     request = text_request("m", Chat((ChatMessage("user", text),)) if api == "chat" else text)
     if api == "messages":
-        body = json.dumps({"messages": [{"role": "user", "content": text}], "max_tokens": 4}).encode()
+        body = json.dumps({"messages": [{"role": "user", "content": [{"type": "text", "text": text}]}], "max_tokens": 4}).encode()
         request = text_request("m", http=HttpRequest("/v1/messages", body))
+    elif api == "responses":
+        turns = [{"role": role, "content": said} for role, said in (("user", text), ("assistant", "Yes."), ("user", "Go on."))]
+        request = text_request("m", http=HttpRequest("/v1/responses", json.dumps({"input": turns}).encode()))
     async with worker_with(tmp_path, f'[models.m]\nsource = "path:{path}"\nlimits.context_tokens = 512\n', memory="2GB") as running:
         with pytest.raises(InvalidField, match="context"):
             await anext(run_on(running.runtime, request))

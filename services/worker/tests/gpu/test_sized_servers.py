@@ -8,7 +8,7 @@ import pytest
 from gpu_worker import gpu_worker, holders, pool
 from hang_timeout import HANG_TIMEOUT_S
 from hub_folders import GB, unsized
-from one_call import Token, run_on, text_request
+from one_call import run_on, text_request
 from server_worker import complete, eventually, ready
 from stand_in_gpus import StandInGpus
 from structlog.testing import capture_logs
@@ -121,21 +121,6 @@ async def test_a_failure_that_names_no_memory_evicts_nobody(tmp_path, cards):
         with pytest.raises(ModelLoadFailed):
             await ask(running, "a")
         assert ready(running) == {"b"}
-
-
-async def test_a_generous_output_limit_is_met_once_a_response_has_been_cut(tmp_path, cards):
-    cards(size_gb=50)
-    async with worker(tmp_path, many(tmp_path)) as running:
-
-        async def cache_for(prompt):
-            events = run_on(running.runtime, text_request(model="a", prompt=prompt, max_tokens=120_000))
-            return json.loads("".join([event.text async for event in events if isinstance(event, Token)]))["cache_tokens"]
-
-        for name in "ab":
-            await ask(running, name)
-        assert max([await cache_for(prompt) for prompt in ("hello", "hello", "endless")]) < 120_000
-        assert ready(running) == {"a", "b"}
-        assert await cache_for("endless") > 120_000
 
 
 @pytest.mark.parametrize("words", [135_000, 500_000])

@@ -223,5 +223,4 @@ def test_a_generous_output_limit_is_lowered_before_a_server_grows_unless_it_will
     error = "This model's maximum context length is 40000 tokens. However, you requested 100000 output tokens"
     while fit.gives_up_wish(spec, error):
         pass
-    assert fit.has_given_up_wish == ("ignore_eos" not in fields)
     assert fit.estimated_need(spec).required >= (90_000 if is_needed else spec.auto_size.response_tokens)

@@ -28,6 +28,14 @@ def write_folder(folder, weights_gb=16, template="", **config):
     return folder
 
 
+def write_tokenizer(folder):
+    """Write a tokenizer.json in which each word is a token, as in the stand-in server."""
+    model = {"type": "WordLevel", "vocab": {"[UNK]": 0, "word": 1}, "unk_token": "[UNK]"}
+    path = folder / "tokenizer.json"
+    path.write_text(json.dumps({"version": "1.0", "added_tokens": [], "pre_tokenizer": {"type": "WhitespaceSplit"}, "model": model}))
+    return path
+
+
 def unsized(name, folder, *args, weights_gb=16, takes_gb=None, kind="vllm", more="", **config):
     """Return an entry without a `size`. Its server needs `takes_gb` beside its KV cache."""
     source = write_folder(folder / name, weights_gb, **config)

@@ -2,7 +2,7 @@
 With the real servers' flags for their address, PORT is ignored.
 
 A completion's text is a JSON object with the server's arguments, environment and process ids. The prompt "crash" kills the server,
-"grow=MB" makes it allocate memory, and "endless" fills its context. For prompts that make it freeze or take time, see `delay`.
+"grow=MB" makes it allocate memory, and "count=N" gets the numbers up to N. For prompts that make it freeze or take time, see `delay`.
 
 On stand-in GPUs, `vram=MB` takes that much in all, divided among the visible cards, and the prompt "vram=MB" takes more.
 With --gpu-memory-utilization or --mem-fraction-static it sizes its memory as vLLM or SGLang does, and makes their checks; see `profile`.
@@ -215,13 +215,32 @@ class Handler(BaseHTTPRequestHandler):
         facts = {"argv": sys.argv[2:], "env": dict(os.environ), "model": body["model"], "key": self.headers["authorization"]}
         facts |= {"pid": os.getpid(), "salt": body.get("cache_salt"), "cache_tokens": cache_tokens, "priority": body.get("priority")}
         chunk = {"choices": [{"text": os.environ.get("VLLM_STAND_IN_TEXT") or json.dumps(facts), "finish_reason": "stop"}]}
-        if body["prompt"] == "endless":
-            chunk["choices"][0]["finish_reason"] = "length"
-            chunk["usage"] = {"prompt_tokens": 1, "completion_tokens": min(body["max_tokens"], context_tokens - 1)}
+        if body["prompt"].startswith("count="):
+            self.count(body)
+            return
         if body.get("stream") is False:
             self.respond(200, json.dumps(chunk).encode())
             return
         self.respond(200, f"data: {json.dumps(chunk)}\n\ndata: [DONE]\n\n".encode(), "text/event-stream")
+
+    def count(self, body):
+        """Go on counting from the prompt's last number, as far as the limit and the context allow. Like vLLM, end with the usage."""
+        first, *begun = body["prompt"].split()
+        wanted = int(first.removeprefix("count=")) - len(begun)
+        tokens = min(wanted, body.get("max_tokens") or wanted, context_tokens - 1 - len(begun))
+        words = [f" {len(begun) + number + 1}" for number in range(tokens)]
+        usage = {"prompt_tokens": 1 + len(begun), "completion_tokens": tokens}
+        ending = {"text": words.pop(), "finish_reason": "stop" if tokens == wanted else "length"}
+        if not body.get("stream"):
+            self.respond(200, json.dumps({"choices": [ending | {"text": "".join(words) + ending["text"]}], "usage": usage}).encode())
+            return
+        events = [{"choices": [{"text": "".join(part)}]} for part in itertools.batched(words, 1000, strict=False)]
+        events += [{"choices": [ending]}, {"choices": [], "usage": usage}]
+        self.send_response(200)
+        self.send_header("content-type", "text/event-stream")
+        self.end_headers()
+        for event in [*map(json.dumps, events), "[DONE]"]:
+            self.wfile.write(f"data: {event}\n\n".encode())
 
     def freeze(self, body):
         """Stop generating for good. As with vLLM, GET requests still succeed and streams still get their headers."""

@@ -193,6 +193,17 @@ class ReaderStalled(RoostError):
         self.stalled_s = stalled_s
 
 
+class ResponseCut(RoostError):
+    """A stream has filled the KV cache that its worker gave a vLLM or SGLang server, and cannot go on in a larger one."""
+
+    reason = "RESPONSE_CUT"
+
+    def __init__(self, name: str, why: str) -> None:
+        super().__init__(f"the response has outgrown the KV cache of {name}, and {why}; send the request again, and it gets a larger cache")
+        self.name = name
+        self.why = why
+
+
 # --- temporary lack of capacity or workers ---
 
 

@@ -117,6 +117,12 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
         "The client stopped reading the stream, so its slot was freed. The generation can be resumed.",
         {"stalled_s": float},
     ),
+    errors.ResponseCut: StatusMapping(
+        _CODE.ABORTED,
+        _CALLER,
+        "A stream has outgrown its server's KV cache, and cannot be continued. If it is sent again, the server grows first.",
+        {"name": str, "why": str},
+    ),
     errors.NoCapacity: StatusMapping(
         _CODE.RESOURCE_EXHAUSTED, _RETRY, "A bounded queue or table is full; RetryInfo gives the retry delay.", {"retry_after_s": float}
     ),

@@ -1,8 +1,9 @@
 """Tell the core what one request needs of its model's KV cache, and decide what follows a rejection for its length. No IO."""
 
+import math
 from dataclasses import replace
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import InvalidField
@@ -28,7 +29,18 @@ from roost.worker.kvcache.admission import LONG_TOKENS, Shortage
 SPARSE_FACTOR: Final = 4  # hardly any text has this many times fewer tokens than estimated
 DOUBTFUL_SHARE: Final = 0.5  # of a model's context; a prompt that is estimated above it may be too long
 UNCOUNTED_FACTOR: Final = 1.25  # on a context that a server has found too short, without saying by how much
+FILLED_SHARE: Final = 0.9  # of the cache that a server states; its context may be some blocks shorter
+CONTEXT_SLACK: Final = 8  # a server may end a response this many tokens before its context's end
+STEP_AFTER_CUT: Final = 2048  # the further output that a response which has filled its cache may evict for
 MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers repeat the prompt
+
+
+class Ending(NamedTuple):
+    """A server's token counts for a response, and how many of its choices have ended at a limit."""
+
+    prompt_tokens: int
+    output_tokens: int
+    choices_at_limit: int = 1
 
 
 class RequestFit:
@@ -37,8 +49,10 @@ class RequestFit:
     def __init__(self, prompt: UpstreamBody, resumed_tokens: int) -> None:
         self.lacks_memory = False  # a larger cache might have held it, but there was none to be had
         self.counted_tokens: int | None = None  # of its prompt, once a server has been asked; 0 if it has not said
-        self.needs_whole_limit = False  # its model's responses have shown that they get this long
-        self.has_given_up_wish = False
+        self.is_counted_from_files = False  # as far as those could show that it is too long
+        self.needs_whole_limit = False  # it has failed before, because its response filled the cache
+        self._stated_limit = prompt.max_tokens  # `lower_max_tokens` may send less
+        self._tokens_after_cut = 0  # of output that the next attempt is sure of
         self._prompt = prompt
         self._resumed_tokens = resumed_tokens
 
@@ -89,11 +103,15 @@ class RequestFit:
         return paged_need(size, min(tokens, size.context_limit - 1), self._demand.max_tokens, is_counted=True)
 
     def _with_sure_response(self, size: AutoSize) -> AutoSize:
-        """Return `size` with the whole output limit as its sure response, if the request is known to use it."""
+        """Return `size` with the response that this request is sure of: its whole limit if it is known to use that."""
         max_tokens, prompt = self._demand.max_tokens, self._prompt
+        if self._tokens_after_cut:
+            return size._replace(response_tokens=self._tokens_after_cut)
+        if self.needs_whole_limit:
+            return size._replace(response_tokens=max_tokens or size.context_limit)
         if max_tokens <= size.response_tokens:
             return size
-        tokens = max_tokens if self.needs_whole_limit or prompt.field("ignore_eos", bool) else prompt.field("min_tokens", int) or 0
+        tokens = max_tokens if prompt.ignores_eos else prompt.field("min_tokens", int) or 0
         return size._replace(response_tokens=max(size.response_tokens, tokens))
 
     def doubtful_tokens(self, size: AutoSize) -> int:
@@ -154,9 +172,7 @@ class RequestFit:
         size = loaded.auto_size
         if size is None or not size.size_bytes:
             return False
-        is_lowered = self.lower_max_tokens(loaded, message, self._with_sure_response(size).response_tokens)
-        self.has_given_up_wish |= is_lowered
-        return is_lowered
+        return self.lower_max_tokens(loaded, message, self._with_sure_response(size).response_tokens)
 
     def lower_max_tokens(self, loaded: ModelSpec, message: str, least_tokens: int = 1) -> bool:
         """Lower an output limit that a server such as vLLM has rejected with `message`. Return whether that may help."""
@@ -167,9 +183,40 @@ class RequestFit:
         tokens = lowered_max_tokens(message, sent, self.counted_tokens or demand.prompt_tokens)
         if not tokens:
             return False
-        self._prompt.bound_output(self._resumed_tokens + max(tokens, least_tokens), only_given=True)
+        self._prompt.set_output_limit(self._resumed_tokens + max(tokens, least_tokens))
         del self._demand
         return True
+
+    def cut_tokens(self, size: AutoSize, cache_tokens: int, ending: Ending) -> int:
+        """Return the tokens at which vLLM or SGLang has cut a response, or 0 if no larger cache would have let it go on.
+
+        The cause is either its cache of `cache_tokens`, or an output limit that was lowered for that cache.
+        """
+        prompt, stated_limit = self._prompt, self._stated_limit
+        tokens = ending.prompt_tokens + ending.output_tokens
+        lowered_end = ending.prompt_tokens + prompt.max_tokens if prompt.max_tokens < stated_limit else math.inf
+        if prompt.is_batch:  # the counts are sums
+            is_early = ending.output_tokens < ending.choices_at_limit * stated_limit
+            tokens = min(tokens, cache_tokens)
+        else:
+            if prompt.choices > 1:
+                tokens = int(min(tokens, cache_tokens, lowered_end))
+            is_early = not stated_limit or tokens < ending.prompt_tokens + stated_limit
+        is_for_cache = tokens >= min(FILLED_SHARE * cache_tokens, lowered_end)  # and not for a default limit of the server
+        return tokens if is_early and is_for_cache and tokens < size.context_limit - CONTEXT_SLACK else 0
+
+    def need_after_cut(self, size: AutoSize, ending: Ending, cut_tokens: int, kept_tokens: int) -> CacheNeed:
+        """Give a response its whole limit back, and return its need. Its next attempt has `kept_tokens` of the output in its prompt."""
+        prompt, stated_limit = self._prompt, self._stated_limit
+        prompt_tokens = 0 if prompt.is_batch else ending.prompt_tokens
+        if stated_limit:
+            prompt.set_output_limit(stated_limit)
+        self._demand = self._demand._replace(max_tokens=stated_limit)
+        self._resumed_tokens = kept_tokens
+        self._tokens_after_cut = cut_tokens - prompt_tokens - kept_tokens + STEP_AFTER_CUT
+        self.counted_tokens = prompt_tokens + kept_tokens
+        likely = min(ending.prompt_tokens + stated_limit if stated_limit else 2 * cut_tokens, size.context_limit)
+        return CacheNeed(min(cut_tokens + STEP_AFTER_CUT, likely), likely)
 
     def was_cut(self, loaded: ModelSpec, prompt_tokens: int, output_tokens: int) -> bool:
         """Return whether a response has ended only because the model's present context is full."""

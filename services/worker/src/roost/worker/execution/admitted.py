@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import ModelSpec
+from roost.worker.context.cut_responses import HeldEnding
 from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job
 from roost.worker.engines.adapter_model import AdapterModel
@@ -25,6 +26,8 @@ class AdmittedRequest:
     adapter: AdapterModel | None = None
     resume: Resume | None = None
     known_fingerprint: str = ""  # to its caller
+    ending: HeldEnding | None = None  # on a vLLM or SGLang server that could grow
+    cut_tokens: int = 0  # of prompt and output, when such a server last cut it
     has_begun: bool = False  # an attempt has finished its prefill
     is_answered: bool = False
     is_queued: bool = False  # it must wait for another grant

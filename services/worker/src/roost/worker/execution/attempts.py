@@ -1,7 +1,7 @@
 """Send a granted request to its model as many times as its response takes.
 
-It is sent again after each segment of a paused response, and after a rejection that a larger KV cache or a lower limit puts right. In
-between, it may go back to the queue: for a restart, or until other requests have freed some of the cache.
+It is sent again after each segment of a paused or cut response, and after a rejection that a larger KV cache or a lower limit puts
+right. In between, it may go back to the queue: for a restart, or until other requests have freed some of the cache.
 """
 
 from collections.abc import AsyncGenerator, Callable
@@ -14,18 +14,20 @@ from roost.cluster.errors import (
     HandedOver,
     InvalidField,
     NotServedHere,
+    ResponseCut,
     RoostError,
 )
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.cluster.replica import log_fields
-from roost.flow.stream_events import FinishReason
+from roost.flow.stream_events import FinishReason, ResumePolicy
 from roost.infra.telemetry.logs import get_logger
-from roost.relay.routes import HttpChunk
-from roost.worker.context.overflow import exceeded_context, is_cache_full
-from roost.worker.context.request_fit import error_for_client, message_of_response, response_for_client
+from roost.relay.routes import HttpChunk, Task
+from roost.worker.context.cut_responses import HeldEnding
+from roost.worker.context.overflow import is_cache_full
+from roost.worker.context.request_fit import Ending, error_for_client, message_of_response, response_for_client
 from roost.worker.core.jobs import Job
-from roost.worker.core.memory.options import STEP_TOKENS, CacheNeed
+from roost.worker.core.memory.options import CacheNeed
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import Exported, Finished, Paused, PrefillDone, PrefillProgress, Resume, Stalled
@@ -54,6 +56,11 @@ def _cause(job: Job, paused: Paused) -> str:
     return "another request needs a larger KV cache" if job.lease.residency.is_growing else "the KV cache is full"
 
 
+def _lacks_memory(job: Job, cut_tokens: int) -> InvalidField:
+    problem = f"allows more than the {cut_tokens} tokens of KV cache that the response has filled, and no more memory can be freed"
+    return InvalidField("max_tokens", f"{problem} for {job.model}; lower it, or unpin another model")
+
+
 def _is_before_output(paused: Paused | None) -> bool:
     return paused is not None and paused.response is not None and not paused.response.has_begun
 
@@ -80,7 +87,7 @@ class RequestAttempts:
         self._recorder = StreamRecorder(driver, metrics, clock=clock)
         self._clock = clock
 
-    async def stream(  # noqa: C901, PLR0912 - one loop, because each generator costs every token some CPU
+    async def stream(  # noqa: C901, PLR0912, PLR0915 - one loop, because each generator costs every token some CPU
         self, run: AdmittedRequest, state: PendingKvCache | None
     ) -> AsyncGenerator[GenerationEvent | Exported]:
         """Send a request to its model and yield the response."""
@@ -96,14 +103,17 @@ class RequestAttempts:
             paused = None
             is_leaving = False
             run.is_answered = True
+            if run.ending is None and job.lease.residency.can_grow and run.body.route.task is Task.GENERATE:
+                run.ending = HeldEnding(run.body, run.resume)
             try:
                 async with aclosing(boundary.start(model, run.body, request.request_id, run.resume)) as events:
                     async for event in events:
                         if isinstance(event, HttpChunk):
-                            if event.status >= 400 and self._puts_right(run, loaded, message_of_response(event)):
+                            if event.status >= 400 and await self._puts_right(run, loaded, message_of_response(event)):
                                 break
                             chunk = event if event.status < 400 or run.fit.lacks_memory else response_for_client(loaded, event)
-                            yield recorder.count_chunk(request, job, progress, chunk)
+                            if (passed := chunk if run.ending is None else run.ending.take(chunk)) is not None:
+                                yield recorder.count_chunk(request, job, progress, passed)
                         elif isinstance(event, Stalled):
                             if is_leaving := run.can_move and not run.has_left_silence and self._core.serving_sibling(job) is not None:
                                 break
@@ -120,13 +130,17 @@ class RequestAttempts:
                         elif isinstance(event, PrefillProgress):
                             progress.prefill_progress(event.read, event.of)
             except Exception as error:  # noqa: BLE001 - it is raised unless it can be put right
-                self._put_right_or_raise(run, loaded, error)
+                await self._put_right_or_raise(run, loaded, error)
             if is_leaving:
                 self._leave_silent_replica(run)
             elif paused is not None:
                 self._pause(run, paused)
+            elif run.is_answered and run.ending is not None:
+                async with aclosing(self._end_or_resume(run, run.ending, model.fingerprint)) as rest:
+                    async for chunk in rest:
+                        yield recorder.count_chunk(request, job, progress, chunk)
             elif run.is_answered and progress.reason is FinishReason.LENGTH and not loaded.cache_tokens:
-                self._after_cut(run, loaded)
+                self._after_length(run, loaded)
             if run.is_queued:
                 fingerprint = model.fingerprint
                 model = await self._readiness.next_model(run, paused)
@@ -140,6 +154,7 @@ class RequestAttempts:
         progress = run.progress
         if run.has_begun:  # this is a later segment of the response
             progress.request_export = event.request_export
+            progress.approximate_because = progress.approximate_because or event.approximate_because
             return None
         run.has_begun = True
         progress.prefill_done(event)
@@ -217,33 +232,65 @@ class RequestAttempts:
             run.is_queued = tool_calls.wait(job, need, shortage.lost_s, shortage.delayed_by, now)
         response.may_evict = not (run.is_queued and shortage.delayed_by)  # after a wait, it asks again
 
-    def _after_cut(self, run: AdmittedRequest, loaded: ModelSpec) -> None:
-        """Ask for a larger cache for later requests, if a response has filled that of a server that does not pause."""
-        progress = run.progress
-        tokens = progress.prompt_tokens + progress.completion_tokens
-        residency = run.job.lease.residency
-        is_full = residency.has_paged_cache and not residency.can_hold(tokens + STEP_TOKENS)
-        residency.has_cut_response |= is_full or run.fit.has_given_up_wish
-        if is_full or run.fit.was_cut(loaded, progress.prompt_tokens, progress.completion_tokens):
+    async def _end_or_resume(self, run: AdmittedRequest, ending: HeldEnding, fingerprint: str) -> AsyncGenerator[HttpChunk]:
+        """Yield the end of a response from vLLM or SGLang. If the server has cut it for lack of KV cache, prepare its next attempt.
+
+        Raises ResponseCut if it cannot go on, and InvalidField if this worker has no memory for it.
+        """
+        job, progress, residency = run.job, run.progress, run.job.lease.residency
+        counts, cut_tokens = Ending(progress.prompt_tokens, progress.completion_tokens, ending.choices_at_limit), 0
+        size = self._readiness.size_of(job) if counts.choices_at_limit and residency.can_grow else None
+        if size is not None:
+            cut_tokens = run.fit.cut_tokens(size, residency.request_tokens, counts)
+        if size is None or not cut_tokens:
+            for chunk in ending.release():
+                yield chunk
+            return
+
+        log.info("response_cut", model=job.model, request_id=run.request.request_id, context_tokens=cut_tokens)
+        if (last := ending.drop()) is not None:
+            yield last  # before it goes back to the queue, whose grant it would otherwise miss
+        if ending.has_sent:
+            job.record_output()
+            can_continue = progress.can_continue and run.request.resume_policy is ResumePolicy.FAST
+            try:
+                run.resume = ending.next_start(counts.output_tokens, fingerprint, can_continue=can_continue)
+            except ResponseCut:
+                self._readiness.expect_retry(run, cut_tokens)
+                if run.fit.needs_whole_limit:  # a further retry would get no more
+                    raise _lacks_memory(job, cut_tokens) from None
+                raise
+        need = run.fit.need_after_cut(size, counts, cut_tokens, 0 if run.resume is None else run.resume.first_index)
+        has_advanced, run.cut_tokens = cut_tokens > run.cut_tokens, cut_tokens
+        if not (has_advanced and self._readiness.grow_after_cut(run, need)):
+            raise _lacks_memory(job, cut_tokens)
+        run.is_answered = False
+
+    def _after_length(self, run: AdmittedRequest, loaded: ModelSpec) -> None:
+        """Ask for a larger cache for later requests, if a response has filled that of a llama.cpp server that does not pause."""
+        if run.fit.was_cut(loaded, run.progress.prompt_tokens, run.progress.completion_tokens):
             self._resizer.record_cut(run.job)
 
     def _check_same_model(self, run: AdmittedRequest, loaded: ModelSpec, differences: tuple[str, ...]) -> None:
         """Keep a paused response from going on with other weights or another kind of server. Raises HandedOver if its client has a part."""
+        has_other_weights = bool({"engine", WEIGHTS, ADAPTER}.intersection(differences))
+        if has_other_weights and run.ending is not None and run.ending.has_sent:
+            raise HandedOver(self._core.node_id)
         if run.resume is None or run.resume.paused is None:
             return
         shares_cache = bool(self._host.loaded_spec(run.job).cache_tokens)
-        if shares_cache == bool(loaded.cache_tokens) and not {"engine", WEIGHTS, ADAPTER}.intersection(differences):
+        if shares_cache == bool(loaded.cache_tokens) and not has_other_weights:
             return
         if run.has_begun:
             raise HandedOver(self._core.node_id)
         run.resume = replace(run.resume, paused=None)
 
-    def _puts_right(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
+    async def _puts_right(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
         """Put the cause of a rejection right if that is possible, and return whether the request is to be sent again."""
         if run.fit.gives_up_wish(loaded, message):
             run.is_answered = False
             return True
-        if self._grows_server(run, loaded, message):
+        if await self._readiness.grow_after_rejection(run, loaded, message):
             run.is_queued = True
             run.is_answered = False
             return True
@@ -254,18 +301,7 @@ class RequestAttempts:
         run.is_answered = need is not None or not run.fit.lower_max_tokens(loaded, message)
         return not run.is_answered
 
-    def _grows_server(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
-        """Restart a vLLM or SGLang server that has rejected a request for its context, if a larger one may hold it. Return whether."""
-        run.fit.lacks_memory = False
-        if loaded.auto_size is None or not loaded.auto_size.size_bytes or (exceeded := exceeded_context(message)) is None:
-            return False
-        need = run.fit.paged_need_after_rejection(self._readiness.size_of(run.job) or loaded.auto_size, *exceeded)
-        if need is None:
-            return False
-        run.fit.lacks_memory = not self._core.growth.grow(run.job, need, exceeded[0], self._clock())
-        return not run.fit.lacks_memory
-
-    def _put_right_or_raise(self, run: AdmittedRequest, loaded: ModelSpec, error: Exception) -> None:
+    async def _put_right_or_raise(self, run: AdmittedRequest, loaded: ModelSpec, error: Exception) -> None:
         """Raise an engine's error as a RoostError, unless the request is to be sent again."""
         if not isinstance(error, RoostError):
             raise boundary.failure(run.job.model, error) from error
@@ -273,11 +309,11 @@ class RequestAttempts:
             raise error
         run.job.will_be_resent = isinstance(error, NotServedHere)
         if isinstance(error, InvalidField):
-            if not self._puts_right(run, loaded, error.problem):
+            if not await self._puts_right(run, loaded, error.problem):
                 raise (error if run.fit.lacks_memory else error_for_client(loaded, error)) from error.__cause__
         elif not (isinstance(error, EngineFailed) and loaded.cache_tokens and is_cache_full(error.why)):
             raise error
-        elif not self._puts_right(run, loaded, error.why):
+        elif not await self._puts_right(run, loaded, error.why):
             problem = f"needs more than the {loaded.cache_tokens} tokens of KV cache that fit in memory; send fewer inputs at a time"
             raise InvalidField("input", problem) from error
 

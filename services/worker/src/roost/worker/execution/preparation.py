@@ -12,7 +12,7 @@ from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
 from roost.infra.telemetry.logs import get_logger
-from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES
+from roost.relay.routes import CHAT
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver
@@ -20,14 +20,15 @@ from roost.worker.engines import boundary
 from roost.worker.engines.in_process.request import read_call
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, CountsTokens, Engine
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.execution.prompt_length import PromptLengths
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.hosting.model_stops import OTHER_WEIGHTS
 from roost.worker.recipes.file_facts import overwritten
 from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.runnable import why_limit_too_small
+from roost.worker.recipes.servers.sizing import longest_context
 from roost.worker.timeouts import scaled_timeout
 
-MAX_CHARACTERS_PER_TOKEN: Final = 256  # the longest real tokens are runs of spaces
 CHECK_TIMEOUT_S: Final = 30.0  # allows for reading a vocabulary from a slow disk; remote servers have their own timeout
 FAILURE_TTL_S: Final = 0.5  # how long a failure is cached, to absorb bursts; shorter than the scheduler's backoff
 MAX_CACHED_FAILURES: Final = 1024
@@ -50,19 +51,14 @@ class PreflightChecks:
         self._observers.append(observer)
 
     def check_request(self, request: UpstreamBody) -> None:
-        """Raise InvalidField if the prompt cannot fit the context. For an engine without an HTTP server, also raise as `read_call` does."""
-        spec, text, least = request.spec, "", 0
-        if not may_have_http_server(spec.engine):
-            text, engine = text_of_prompt(read_call(request).prompt), self._engines.get(spec.engine)
-            least = engine.min_tokens(text) if isinstance(engine, CountsTokens) else 0
-        elif spec.engine == LLAMA_SERVER and 0 < MAX_CHARACTERS_PER_TOKEN * spec.context_limit <= len(request.http.body):
-            text = _last_text(request)  # other servers may cut a prompt
-            least = len(text) // MAX_CHARACTERS_PER_TOKEN
-        if least >= spec.context_limit > 0:
-            raise InvalidField(
-                "messages" if request.route in (CHAT, MESSAGES) else "prompt",
-                f"has {len(text)} characters, {least} tokens or more; the context holds {spec.context_limit}, prompt and completion",
-            )
+        """Check a request for an engine without an HTTP server. Raises InvalidField if its prompt cannot fit, and as `read_call` does."""
+        spec = request.spec
+        if may_have_http_server(spec.engine):
+            return
+        text, engine = text_of_prompt(read_call(request).prompt), self._engines.get(spec.engine)
+        tokens = engine.min_tokens(text) if isinstance(engine, CountsTokens) else 0
+        if tokens >= spec.context_limit > 0:
+            raise _overlong(request, tokens, spec.context_limit)
 
     async def check_chat(self, spec: ModelSpec) -> None:
         """Raise InvalidField if the model is known to have no chat template."""
@@ -130,6 +126,7 @@ class ModelPreparation:
         self._largest_cache = largest_cache
         self.recipes = recipes
         self.adapters = adapters
+        self.prompt_lengths = PromptLengths(recipes)
         self._host = host
         self._driver = driver
         self._core = driver.core
@@ -145,21 +142,37 @@ class ModelPreparation:
             await self.adapters.check(spec)
             spec, adapter = self._core.catalogue.get(spec.base), spec.name
         await self.recipes.sample_files(spec.name)
-        if self._core.cache.find_any(spec.name) is CacheResult.COLD_START and not self._core.is_draining:
-            self.recipes.check_files(spec.name)
-            for sleeper in [each for each in self._core.cache.replicas(spec.name) if each.stage is Stage.ASLEEP]:
-                if (cause := self.restart_cause(sleeper.replica)) is not None:
-                    self._host.stops.mark_lost(sleeper, cause.detail, "changed")
-            if (refusal := self._host.devices.refusal(spec.name)) is not None:
-                raise refusal
-            await self._checks.check_model(spec)
-            await self._check_weights(spec.name)
-            if request is not None and request.route is CHAT:
-                await self._checks.check_chat(spec)
-            if spec.auto_size is not None:
-                self._core.growth.record_peers(spec.name, await self._largest_cache(spec.name))
-            if spec.has_adapters:
-                await self.adapters.prepare_start(spec, adapter)
+        if request is not None and spec.engine == LLAMA_SERVER:  # a loaded one could grow for the prompt
+            await self._check_length(spec.name, request, spec.context_limit, lambda: True)
+        if self._must_load(spec.name):
+            await self._prepare_load(spec, adapter, request)
+
+    async def _prepare_load(self, spec: ModelSpec, adapter: str, request: UpstreamBody | None) -> None:
+        self.recipes.check_files(spec.name)
+        for sleeper in [each for each in self._core.cache.replicas(spec.name) if each.stage is Stage.ASLEEP]:
+            if (cause := self.restart_cause(sleeper.replica)) is not None:
+                self._host.stops.mark_lost(sleeper, cause.detail, "changed")
+        if (refusal := self._host.devices.refusal(spec.name)) is not None:
+            raise refusal
+        await self._checks.check_model(spec)
+        await self._check_weights(spec.name)
+        if request is not None and request.route is CHAT:
+            await self._checks.check_chat(spec)
+        if request is not None and spec.name in self.recipes:
+            recipe = self.recipes[spec.name]
+            limit = longest_context(recipe.entry, recipe.facts, recipe.sizing)
+            await self._check_length(spec.name, request, limit, lambda: self._must_load(spec.name))
+        if spec.auto_size is not None:
+            self._core.growth.record_peers(spec.name, await self._largest_cache(spec.name))
+        if spec.has_adapters:
+            await self.adapters.prepare_start(spec, adapter)
+
+    def _must_load(self, name: str) -> bool:
+        return self._core.cache.find_any(name) is CacheResult.COLD_START and not self._core.is_draining
+
+    async def _check_length(self, name: str, request: UpstreamBody, limit: int, is_needed: Callable[[], bool]) -> None:
+        if tokens := await self.prompt_lengths.overlong_tokens(name, request, limit, is_needed):
+            raise _overlong(request, tokens, limit)
 
     async def _check_weights(self, name: str) -> None:
         try:
@@ -189,11 +202,6 @@ class ModelPreparation:
         self._driver.dispatch()
 
 
-def _last_text(request: UpstreamBody) -> str:
-    """Return a text that the prompt is sure to hold, or "": a plain prompt, or a user's last message, which no template drops."""
-    if request.route is COMPLETIONS:
-        return request.field("prompt", str) or ""
-    match request.field("messages", list) if request.route in (CHAT, MESSAGES) else None:
-        case [*_, {"role": "user", "content": str(text)}]:
-            return text
-    return ""
+def _overlong(request: UpstreamBody, tokens: int, limit: int) -> InvalidField:
+    field = request.route.prompt_fields[-1] if request.route.prompt_fields else "prompt"
+    return InvalidField(field, f"has {tokens} tokens or more; the context holds {limit}, prompt and completion")

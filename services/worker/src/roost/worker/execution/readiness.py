@@ -6,10 +6,14 @@ For each restart or move, the request goes back to the queue and waits for anoth
 from collections.abc import Callable
 from typing import Final
 
+from roost.cluster.catalogue import ModelSpec
 from roost.cluster.models.auto_size import AutoSize
 from roost.infra.telemetry.logs import get_logger
+from roost.worker.context.overflow import exceeded_context
+from roost.worker.context.request_fit import FILLED_SHARE, STEP_AFTER_CUT
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.jobs import Job
+from roost.worker.core.memory.options import CacheNeed
 from roost.worker.core.replicas import restarting_sibling
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
@@ -21,6 +25,7 @@ from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 
 LOGGED_WAIT_S: Final = 1.0
+MAX_CUT_PROMPTS: Final = 256  # the failed requests whose retries are recognized
 
 log = get_logger()
 
@@ -28,6 +33,10 @@ log = get_logger()
 def lacks_adapter_cause(name: str) -> Cause:
     """Return the cause for restarting a server that cannot add an adapter while it runs."""
     return Cause("restarted", f"it was started without the adapter {name}")
+
+
+def _prompt_key(run: AdmittedRequest) -> int:
+    return hash((run.job.model, run.request.owner, run.body.prompt_json()))
 
 
 class ReplicaReadiness:
@@ -42,6 +51,7 @@ class ReplicaReadiness:
         self._preparation = preparation
         self._waiters = waiters
         self._clock = clock
+        self._cut_prompts: dict[int, int] = {}  # the tokens at which each was cut, oldest first
 
     async def first_model(self, run: AdmittedRequest) -> LoadedModel | AdapterModel:
         """Return the model or adapter for a request's first attempt."""
@@ -63,24 +73,78 @@ class ReplicaReadiness:
     async def _fit_server(self, run: AdmittedRequest) -> None:
         """Wait until the vLLM or SGLang server that the worker has sized is large enough for a request, as far as it can be."""
         job = run.job
+        earlier_tokens = self._cut_prompts.get(_prompt_key(run), 0) if self._cut_prompts else 0
+        run.fit.needs_whole_limit = earlier_tokens > 0
         while job.lease.residency.has_paged_cache:
             if (size := self.size_of(job)) is None:
                 return
-            run.fit.needs_whole_limit |= job.lease.residency.has_cut_response
             if not job.lease.residency.can_hold(run.fit.doubtful_tokens(size)):  # no server should restart for a wrong estimate
                 run.fit.counted_tokens = await boundary.prompt_tokens(self._host.model_of(job.lease.residency), run.body)
             job.lease.need = run.fit.paged_need(size)  # more may be known of it now
+            may_grow = not job.lease.residency.can_hold(job.lease.need.required) or self._core.growth.can_meet_wish(job, self._clock())
+            if may_grow and await self._count_before_growth(run, size):
+                job.lease.need = run.fit.paged_need(size)
             is_too_small = not job.lease.residency.can_hold(job.lease.need.required)
-            has_moved = self._moves_to_larger(run) or (is_too_small and self._joins_restart(run))
-            if not (has_moved or self._core.growth.prepare(job, self._clock())):
+            has_moved = run.can_move and is_too_small and (self._moves_to_larger(run) or self._joins_restart(run))
+            if not (has_moved or self._core.growth.prepare(job, self._clock()) or self._grows_beyond(job, earlier_tokens)):
                 return
             await self._wait_in_queue(run)
+
+    def _grows_beyond(self, job: Job, cut_tokens: int) -> bool:
+        """Get a retry that cannot have its whole limit at least more than the `cut_tokens` (0: none) of its last try. Return whether."""
+        residency, need = job.lease.residency, job.lease.need._replace(required=cut_tokens + STEP_AFTER_CUT)
+        if not cut_tokens or residency.can_hold(min(need.required, need.likely)):
+            return False
+        return self._core.growth.grow(job, need, residency.request_tokens, self._clock())
+
+    async def _count_before_growth(self, run: AdmittedRequest, size: AutoSize) -> bool:
+        """Have the server count a prompt, or else the model's files show that it is too long. Return whether that has given a count."""
+        fit = run.fit
+        if fit.counted_tokens or fit.is_counted_from_files or len(run.body.http.body) < size.context_limit:
+            return False
+        if fit.counted_tokens is None:
+            fit.counted_tokens = await boundary.prompt_tokens(self._host.model_of(run.job.lease.residency), run.body)
+        if not fit.counted_tokens:
+            fit.is_counted_from_files = True
+            fit.counted_tokens = await self._preparation.prompt_lengths.overlong_tokens(run.job.model, run.body, size.context_limit)
+        return fit.counted_tokens > 0
+
+    async def grow_after_rejection(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
+        """Restart a server that has rejected a request for its context, if a larger one may hold it. Return whether."""
+        run.fit.lacks_memory = False
+        if loaded.auto_size is None or not loaded.auto_size.size_bytes or (exceeded := exceeded_context(message)) is None:
+            return False
+        size, (context_tokens, prompt_tokens) = self.size_of(run.job) or loaded.auto_size, exceeded
+        need = run.fit.paged_need_after_rejection(size, context_tokens, prompt_tokens)
+        if need is not None and not prompt_tokens and await self._count_before_growth(run, size):
+            need = run.fit.paged_need_after_rejection(size, context_tokens, prompt_tokens)
+        if need is None:
+            return False
+        run.fit.lacks_memory = not self._core.growth.grow(run.job, need, context_tokens, self._clock())
+        return not run.fit.lacks_memory
+
+    def grow_after_cut(self, run: AdmittedRequest, need: CacheNeed) -> bool:
+        """Get a cache of `need` for a response that its server has cut. Return whether there is one to be had."""
+        job, residency = run.job, run.job.lease.residency
+        cache_tokens = residency.request_tokens
+        if run.cut_tokens >= FILLED_SHARE * cache_tokens:
+            residency.stated_tokens = cache_tokens = min(cache_tokens, run.cut_tokens)
+        job.lease.need = need
+        if residency.can_hold(need.required):  # its limit was lowered too far
+            return True
+        run.is_queued = self._moves_to_larger(run) or self._core.growth.grow(job, need, cache_tokens, self._clock())
+        return run.is_queued
+
+    def expect_retry(self, run: AdmittedRequest, cut_tokens: int) -> None:
+        """Record that a request has failed for a cut response. Its retry needs its whole limit, which for others is still a wish."""
+        self._cut_prompts[_prompt_key(run)] = cut_tokens
+        if len(self._cut_prompts) > MAX_CUT_PROMPTS:
+            del self._cut_prompts[next(iter(self._cut_prompts))]
+        self._resizer.record_cut(run.job)
 
     def _moves_to_larger(self, run: AdmittedRequest) -> bool:
         """Queue a request that its server is too small for at a replica that holds it, if need be a new one. Return whether."""
         job, need = run.job, run.job.lease.need
-        if job.lease.residency.can_hold(need.required) or not run.can_move:
-            return False
         now = self._clock()
         replica = self._core.growth.replica_for(job.replica, need, now, may_start=not job.is_background)
         if replica == job.replica or (larger := self._core.cache.get(replica)) is None:

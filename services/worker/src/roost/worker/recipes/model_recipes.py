@@ -1,5 +1,6 @@
 """Hold each model's entry and facts, and keep its recipe current. Everything else supplies facts, or reads recipes."""
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice
@@ -20,6 +21,7 @@ from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.recipes.facts import NO_FINDINGS, Facts, GgufFile, GpuHistory, Machine, ServerFindings, ServerRam
 from roost.worker.recipes.file_facts import find_gguf, have_changed, read_versions
 from roost.worker.recipes.options import options_for, server_options, with_auto_size, with_option
+from roost.worker.recipes.prompt_files import PromptFiles, read_prompt_files
 from roost.worker.recipes.recipe import ModelRecipe, recipe_for, restart_cause, settings_for
 from roost.worker.recipes.reported import after_report
 from roost.worker.weights_sample import resample
@@ -118,6 +120,10 @@ class ModelRecipes:
                 options = options_for(recipe_for(recipe.entry, facts, self.machine), file, self.machine)
             known = self._options[replica] = (recipe.entry, facts, self.machine, options)
         return known[3]
+
+    async def prompt_files(self, name: str) -> PromptFiles | None:
+        """Return a model's chat template and tokenizer, or None if they are unknown. Raises OSError."""
+        return await asyncio.to_thread(read_prompt_files, self[name].entry, self._store)
 
     # --- facts ---
 

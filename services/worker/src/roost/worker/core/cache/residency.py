@@ -61,7 +61,6 @@ class Residency:
     is_growing: bool = False  # that restart is for a larger KV cache, so its running responses pause for it
     option: RunOption | None = None  # the KV cache and device that were chosen for its load; None for a model without such a choice
     stated_tokens: int = 0  # the longest request that its server says it can take, if it has said
-    has_cut_response: bool = False  # its paged cache has ended one, so a generous output limit is no longer a mere wish
     unavailable_bytes: int = 0  # of the memory that its server was given, what was not free at its start
     is_replaced: bool = False  # a larger replica has taken over, so it is unloaded instead of restarted
     is_frugal: bool = False  # memory is being shared out, so its load takes no more than it needs
@@ -136,10 +135,19 @@ class Residency:
         """Whether the worker has sized a server that manages its own KV cache."""
         return self.option is not None and self.option.is_paged
 
+    @property
+    def can_grow(self) -> bool:
+        """Whether it is such a server, and has less than whole GPUs."""
+        return self.option is not None and self.option.is_paged and not self.option.is_whole
+
+    @property
+    def request_tokens(self) -> int:
+        """The longest request that such a server holds: by its own figure, or else by the estimate."""
+        return self.stated_tokens or self.cache_tokens
+
     def can_hold(self, tokens: int) -> bool:
         """Return False if this is such a server, and it must grow for a request of `tokens`."""
-        option = self.option
-        return option is None or not option.is_paged or option.is_whole or tokens <= (self.stated_tokens or option.tokens)
+        return not self.can_grow or tokens <= self.request_tokens
 
     @property
     def can_run(self) -> bool:

@@ -2,7 +2,7 @@
 
 Such a server cannot pause a response, and takes a minute to start. So it grows rarely, and in large steps:
 
-- for a request that does not fit, or after it has cut a response short;
+- for a request that does not fit, or whose response has filled the cache;
 - once its requests have lost as much time as several restarts take, by waiting for the cache or by prefills that it has forgotten.
 
 Only what a request needs may evict a model in use. The rest of a step takes free memory, and after such waits that of idle models.
@@ -46,8 +46,6 @@ def paged_need(size: AutoSize, prompt_tokens: int, max_tokens: int, *, is_counte
     ample = MAX_CONTEXT_TOKENS if prompt_tokens > LONG_PROMPT_TOKENS and least_tokens < size.context_limit else 0
     if prompt_tokens >= size.context_limit:
         return CacheNeed(required=AWAITS_COUNT, ample=ample)
-    if prompt_tokens + max_tokens > size.context_limit:  # no response could reach it
-        max_tokens = min(max_tokens, size.response_tokens)
     # If the low estimate is wrong, the server rejects a request with a limit. It would cut the response to one without.
     required = least_tokens + min(max_tokens, size.response_tokens) if max_tokens else prompt_tokens + size.response_tokens
     likely = most_tokens + (max_tokens or size.response_tokens)
@@ -97,14 +95,17 @@ class CacheGrowth:
             return self._resizer.grow(job, self._step_for(residency, need), now)
         if job.is_background:
             return False
-        if not residency.can_hold(need.likely):
-            step = self._step_for(residency, need)
-            if self._resizer.can_grow_freely(job, step, now):
-                return self._resizer.grow(job, step, now)
+        if self.can_meet_wish(job, now):
+            return self._resizer.grow(job, self._step_for(residency, need), now)
         return self._has_lost_much(residency) and self._grow_after_waits(job, now)
 
+    def can_meet_wish(self, job: Job, now: float) -> bool:
+        """Return whether a job's server lacks what is likely for the job, and free memory has that."""
+        residency, need = job.lease.residency, job.lease.need
+        return not residency.can_hold(need.likely) and self._resizer.can_grow_freely(job, self._step_for(residency, need), now)
+
     def grow(self, job: Job, need: CacheNeed, context_tokens: int, now: float) -> bool:
-        """Restart a server that has rejected a job for its context of `context_tokens`. Return whether the job is back in the queue."""
+        """Restart a server whose `context_tokens` were too few for a job. Return whether the job is back in the queue."""
         residency = job.lease.residency
         residency.stated_tokens = min(context_tokens, residency.stated_tokens or context_tokens)
         return self._resizer.grow(job, self._step_for(residency, need), now)
@@ -115,7 +116,7 @@ class CacheGrowth:
         The server may state less than those sizes expect of its memory. The need then rises in proportion, so that it gets more bytes.
         """
         present = self._present_tokens(residency)
-        stated = residency.stated_tokens or residency.cache_tokens
+        stated = residency.request_tokens
 
         def scaled(tokens: int) -> int:
             if tokens <= stated:

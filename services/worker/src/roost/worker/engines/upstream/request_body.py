@@ -131,7 +131,7 @@ class UpstreamBody:
         self._fields["cache_prompt"] = raw(False)
         if not self.generation_id or self.given("seed") not in RANDOM_SEEDS:
             return
-        if not self._is_batch:
+        if not self.is_batch:
             self._fields["seed"] = raw(zlib.crc32(self.generation_id) >> 1)
         elif self.http.is_stream and self.route is COMPLETIONS:  # with one seed, equal prompts would get equal choices
             raise NotServedHere(f"{spec.name} needs a seed for each prompt of a stream", "forward each choice")
@@ -167,11 +167,17 @@ class UpstreamBody:
         if default and not any(is_set(fields, name) for name in names):
             fields[names[0]], self.max_tokens = raw(default), default
 
-    def bound_output(self, tokens: int, *, only_given: bool = False) -> None:
-        """Lower the request's limit on output tokens to `tokens`. `only_given` adds no field, since some servers reject `max_tokens`."""
-        self.max_tokens = min(self.max_tokens or tokens, tokens)
+    def bound_output(self, tokens: int) -> None:
+        """Lower the request's limit on output tokens to `tokens`."""
+        self.set_output_limit(min(self.max_tokens or tokens, tokens))
+        if self.route.max_tokens_fields:
+            self._fields[self.route.max_tokens_fields[0]] = raw(self.max_tokens)
+
+    def set_output_limit(self, tokens: int) -> None:
+        """Change the limit on output tokens that the request has. This adds no field, since some servers reject `max_tokens`."""
+        self.max_tokens = tokens
         for name in self.route.max_tokens_fields:
-            if is_set(self._fields, name) or (name == self.route.max_tokens_fields[0] and not only_given):
+            if is_set(self._fields, name):
                 self._fields[name] = raw(self.max_tokens)
 
     @property
@@ -193,10 +199,11 @@ class UpstreamBody:
     @property
     def is_one_generation(self) -> bool:
         """Whether the request has one prompt and one choice, and so takes one slot of the server."""
-        return not self._is_batch and self.choices == 1
+        return not self.is_batch and self.choices == 1
 
     @property
-    def _is_batch(self) -> bool:
+    def is_batch(self) -> bool:
+        """Whether the request has a list of prompts."""
         return "prompt" in self._fields and _BATCH.match(memoryview(self._fields["prompt"])) is not None
 
     @property

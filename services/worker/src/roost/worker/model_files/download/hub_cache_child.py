@@ -20,7 +20,7 @@ lazy from filelock import lock_descriptor
 from roost.cluster.errors import message_of
 from roost.cluster.models.sources import HubFile
 from roost.worker.checksums import hash_file
-from roost.worker.engines.command.families.hub_model import DESCRIBING_FILES
+from roost.worker.engines.command.families.hub_model import DESCRIBING_FILES, TOKENIZER_FILE
 from roost.worker.model_files.download.http_download import (
     DownloadFailed,
     check_disk_space,
@@ -91,7 +91,7 @@ def fill_cache(repository: str, revision: str, cache: Path, *, prefers_mistral: 
     emit_json(done=(done := sum(blob.done_bytes for blob in blobs.values())), total=total)
     check_disk_space(folder, total, existing_bytes=done)
 
-    for name in {*DESCRIBING_FILES, "adapter_config.json"}.intersection(names):  # first, so that cached weights imply them
+    for name in {*DESCRIBING_FILES, TOKENIZER_FILE, "adapter_config.json"}.intersection(names):  # first, so that cached weights imply them
         link(name)
 
     def obtain(name: str) -> None:

@@ -22,16 +22,27 @@ def has_family(entry: ModelSpec) -> bool:
 
 def read_local(entry: ModelSpec, folder: Path | None) -> HubModel | None:
     """Describe a model whose files are on disk, or return None. `folder` is that of a `path:` source. Blocks."""
-    if is_hub_repository(entry.source):
-        folder = next((each.parent for each in HubCache(os.environ).files_on_disk(entry)), None)
-    if folder is None:
+    if (folder := local_folder(entry, folder)) is None:
         return None
+    weights_bytes = _weights_bytes(folder, prefers_mistral=entry.preset == "vllm")
+    return hub_model_of(entry.preset, entry.source, describing_files(folder), weights_bytes)
+
+
+def local_folder(entry: ModelSpec, folder: Path | None) -> Path | None:
+    """Return the folder with a model's files, or None if they are not on disk. `folder` is that of a `path:` source. Blocks."""
+    if is_hub_repository(entry.source):
+        return next((each.parent for each in HubCache(os.environ).files_on_disk(entry)), None)
+    return folder
+
+
+def describing_files(folder: Path) -> dict[str, bytes]:
+    """Read those of DESCRIBING_FILES that a folder has. Blocks."""
     files = {}
     for name in DESCRIBING_FILES:
         with suppress(OSError):
             if (folder / name).is_file() and (folder / name).stat().st_size <= MAX_FILE_BYTES:
                 files[name] = (folder / name).read_bytes()
-    return hub_model_of(entry.preset, entry.source, files, _weights_bytes(folder, prefers_mistral=entry.preset == "vllm"))
+    return files
 
 
 def _weights_bytes(folder: Path, *, prefers_mistral: bool) -> int:

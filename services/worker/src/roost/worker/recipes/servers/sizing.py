@@ -185,6 +185,16 @@ def sizing_for(whole: ModelSpec, entry: ModelSpec, facts: Facts, machine: Machin
     return ServerSizing(fixed_bytes, findings.extra_bytes, cache, usable_share, whole_bytes, usual_tokens, needed_bytes, common)
 
 
+def longest_context(entry: ModelSpec, facts: Facts, sizing: ServerSizing | None) -> int:
+    """Return a context that a model's server is known not to exceed on this worker, or 0."""
+    model, findings, stated_tokens = facts.model, facts.findings, _stated_context(entry)
+    if model is None or stated_tokens is None:
+        return 0
+    own_tokens = 0 if _CHANGES_CONTEXT.search(_words_of(entry)) else model.longest_context_tokens
+    whole_tokens = max(findings.whole_context, sizing.most_tokens) if sizing is not None and findings.whole_context else 0
+    return min(filter(None, (stated_tokens or findings.context_limit or own_tokens, whole_tokens)), default=0)
+
+
 def memory_flag(entry: ModelSpec) -> str:
     """Return the flag in `args` that keeps Roost from sizing the server, or ""."""
     return next((flag for flag in _MEMORY_FLAGS.split() if has_flag(entry.args, flag)), "")

@@ -8,7 +8,7 @@ from typing import Final
 
 from roost.cluster.values import Table, table
 from roost.worker.engines.command.families.parsers import Parsers, parsers_for
-from roost.worker.engines.command.families.shape import CacheShape, cache_shape_of, context_of, count_of, text_config_of
+from roost.worker.engines.command.families.shape import CacheShape, cache_shape_of, context_of, count_of, longest_context_of, text_config_of
 
 DESCRIBING_FILES: Final = (
     "config.json",
@@ -18,6 +18,7 @@ DESCRIBING_FILES: Final = (
     "tokenizer_config.json",
     "chat_template.json",
 )
+TOKENIZER_FILE: Final = "tokenizer.json"
 MAX_FILE_BYTES: Final = 8 * 1024 * 1024
 _POOLS: Final = re.compile(r"(Classification|Model)$")  # in an architecture's name; "LMHeadModel" generates
 
@@ -36,6 +37,7 @@ class HubModel:
     has_encoder: bool = False  # for pictures or audio
     is_mxfp4: bool = False
     context_tokens: int = 0  # 0 if it is unknown
+    longest_context_tokens: int = 0  # by any server's reading of its files; likewise
 
 
 def hub_model_of(server: str, source: str, files: Mapping[str, bytes], weights_bytes: int) -> HubModel | None:
@@ -46,7 +48,7 @@ def hub_model_of(server: str, source: str, files: Mapping[str, bytes], weights_b
         return None
     text = text_config_of(config)
     name = source.rstrip("/").rpartition("/")[2]
-    parsers = Parsers() if _is_pooling(config, files) else parsers_for(server, model_type, _template_in(files), name)
+    parsers = Parsers() if _is_pooling(config, files) else parsers_for(server, model_type, "".join(_templates_in(files).values()), name)
     return HubModel(
         model_type,
         weights_bytes,
@@ -58,6 +60,7 @@ def hub_model_of(server: str, source: str, files: Mapping[str, bytes], weights_b
         has_encoder=any(config.get(key) for key in ("vision_config", "audio_config", "thinker_config", "num_mel_bins")),
         is_mxfp4=table(config.get("quantization_config")).get("quant_method") == "mxfp4",
         context_tokens=context_of(text),
+        longest_context_tokens=longest_context_of(config),
     )
 
 
@@ -67,14 +70,24 @@ def _is_pooling(config: Table, files: Mapping[str, bytes]) -> bool:
     return "modules.json" in files or (_POOLS.search(first) is not None and not first.endswith("LMHeadModel"))
 
 
-def _template_in(files: Mapping[str, bytes]) -> str:
-    """Return the text of the model's chat templates, or ""."""
+def default_template(files: Mapping[str, bytes]) -> str:
+    """Return the chat template that a request gets unless it names another, or ""."""
+    return _templates_in(files).get("default", "")
+
+
+def has_own_tokenizer_code(files: Mapping[str, bytes]) -> bool:
+    """Return whether a model brings a tokenizer class, which may not follow its tokenizer.json."""
+    return bool(_json(files.get("tokenizer_config.json")).get("auto_map"))
+
+
+def _templates_in(files: Mapping[str, bytes]) -> dict[str, str]:
+    """Return the model's chat templates by name."""
     if template := files.get("chat_template.jinja"):
-        return template.decode(errors="replace")
+        return {"default": template.decode(errors="replace")}
     found = _json(files.get("tokenizer_config.json")).get("chat_template") or _json(files.get("chat_template.json")).get("chat_template")
-    if isinstance(found, list):  # several, by name
-        return "".join([str(table(each).get("template", "")) for each in found])
-    return found if isinstance(found, str) else ""
+    if isinstance(found, list):
+        return {str(table(each).get("name")): str(table(each).get("template", "")) for each in found}
+    return {"default": found} if isinstance(found, str) else {}
 
 
 def _json(content: bytes | None) -> Table:

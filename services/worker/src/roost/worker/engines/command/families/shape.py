@@ -97,6 +97,22 @@ def count_of(config: Table, *keys: str) -> int:
     return next((value for key in keys if type(value := config.get(key)) is int and 0 < value <= MAX_DIMENSION), 0)
 
 
+def longest_context_of(config: Table) -> int:
+    """Return a context that no server exceeds for a config.json, or 0. They differ in the key that counts, and in when RoPE scales it."""
+    text = text_config_of(config)
+    tokens = max(count_of(each, key) for each in (config, text) for key in _CONTEXT_KEYS)
+    rope = table(text.get("rope_parameters")) or table(text.get("rope_scaling"))
+    longest = tokens
+    for each in (rope, *map(table, rope.values())):  # each kind of layer may have its own
+        factor = each.get("factor")
+        is_scaled = each.get("rope_type", each.get("type")) == "llama3" or "gemma3" in str(text.get("model_type"))
+        if not is_scaled and isinstance(factor, int | float) and 1 < factor < MAX_CONTEXT_TOKENS:
+            has_yarn = "yarn" in str(each.get("rope_type", each.get("type")))
+            base_tokens = count_of(each, "original_max_position_embeddings") if has_yarn else 0
+            longest = max(longest, int(factor * (base_tokens or tokens)))
+    return longest if tokens else 0
+
+
 def context_of(config: Table) -> int:
     """Return the context length by vLLM's rule: `model_max_length`, or else the smallest of the other keys, times a RoPE factor."""
     stated = {key: value for key in _CONTEXT_KEYS if type(value := config.get(key)) is int and 0 < value <= MAX_CONTEXT_TOKENS}
