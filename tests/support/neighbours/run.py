@@ -26,6 +26,7 @@ from roost.worker.gpu import discovery, health, monitor
 from roost.worker.settings import WorkerSettings
 
 CARD_GB = (12, 24, 24, 48, 80, 80)
+GOSSIP_SEED, GOSSIP_EVERY = 7, 16  # these seeds have sidecars and lose their coordinator, and take several times as long
 TENANTS = ("ada", "bob", "cy")
 # Idle timers would take most of a run. These keep records and gauges, or poll far more often than a start needs.
 SLOWER_TIMERS = {
@@ -35,6 +36,8 @@ SLOWER_TIMERS = {
     "gateway.models.saved_routes.SAVE_S": 600.0,
     "gateway.requests.gauges.GAUGES_EVERY_S": 30.0,
     "gateway.requests.gauges.REPORT_RUNNING_S": 600.0,
+    "gossip.app.GAUGES_EVERY_S": 600.0,
+    "gossip.app.TICK_S": 1.0,
     "infra.process.lifecycle.RELOAD_POLL_S": 2.0,
     "infra.records.sender.TICK_S": 600.0,
     "worker.app.HEALTH_INTERVAL_S": 10.0,
@@ -84,15 +87,18 @@ def install():
 class GpuCluster(Cluster):
     """A coordinator, a gateway, and a worker for each machine in `cards.by_worker`. Only the first worker runs from the beginning."""
 
-    def __init__(self, folder):
-        super().__init__(folder, None, len(cards.by_worker), 1, has_sidecars=False)
+    def __init__(self, folder, *, has_sidecars):
+        if has_sidecars:
+            self.schedulers = f"roost://{COORDINATOR}:9000/127.0.0.20:7846"
+        super().__init__(folder, None, len(cards.by_worker), 1, has_sidecars=has_sidecars)
         for program in ("vllm", "sglang"):
             (folder / program).touch(0o755)
 
-    def _worker(self, number, **_):
+    def _worker(self, number, *, has_sidecar):
         name, host = f"worker-{number}", f"127.0.0.{20 + number}"
         own = {"roost_models_dir": self.folder / name / "models", "state_dir": self.folder / name / "state"}
         fixed = {"port": 8001, "coordinator_host": COORDINATOR, "host_memory": "1000GB", "vllm_spare": False, "threads": 1}
+        own["sidecar"] = f"{host}:7846" if has_sidecar else ""
         settings = WorkerSettings(node_id=name, host=host, models=self.file, report_interval_s=3.0, **own, **fixed, **TRUSTING)
         return Service(name, host, lambda: app.worker(settings))
 
@@ -102,6 +108,8 @@ class GpuCluster(Cluster):
     async def join(self, world):
         """Start the next worker."""
         service = next(each for each in self.workers if each.running is None)
+        if self.sidecars:
+            await self.sidecars[self.workers.index(service)].start()
         await service.start()
         await asyncio.sleep(3)
         world.cards += cards.by_worker[service.name]
@@ -126,10 +134,11 @@ def play(seed, folder):
     first = draw_cards(rng, "worker-0", rng.choice((1, 1, 1, 2, 2, 3, 4, 4, 6, 8)))
     played = [episodes.rounds, *rng.sample(episodes.DRAWN, 2), episodes.rest]
     played[-1:-1] = random.Random(f"lengths {seed}").choice(episodes.OF_LENGTHS)
-    if rng.random() < 0.1:
+    has_sidecars = seed % GOSSIP_EVERY == GOSSIP_SEED
+    if rng.random() < (0.6 if has_sidecars else 0.1):
         draw_cards(rng, "worker-1", rng.choice((1, 2)))
         played[0] = episodes.another_machine
-    Server.world = world = Neighbourhood(rng, loop, GpuCluster(folder), draw_models(rng, first))
+    Server.world = world = Neighbourhood(rng, loop, GpuCluster(folder, has_sidecars=has_sidecars), draw_models(rng, first))
     world.note(f"NVML lists {first[0].pids} pids, and vLLM is {'0.36' if world.measures_cache else '0.32'}")
     world.note(f"the models are {', '.join(map(str, world.models.values()))}")
     try:
@@ -151,6 +160,9 @@ async def _play(world, played):
         for tenant in TENANTS:
             await Operator(world, admin, "").add_key(tenant)
     await asyncio.sleep(2)
+    if cluster.sidecars:
+        await cluster.coordinator.stop()
+        world.note("the coordinator has stopped, and sidecars schedule")
     for episode in played:
         world.episode = episode.__name__
         world.note(f"--- {world.episode}")

@@ -71,6 +71,8 @@ class Service:
 class Cluster:
     """A coordinator with SQLite, workers with or without sidecars, and gateways that require keys. All read one `models.toml`."""
 
+    schedulers = f"{COORDINATOR}:9000"  # as the gateways are told
+
     def __init__(self, folder, weights, workers, gateways, *, has_sidecars):
         self.folder, self.weights = folder, weights
         self.file = folder / "models.toml"
@@ -117,5 +119,5 @@ class Cluster:
 
     def _gateway(self, number):
         name, host = f"gateway-{number}", f"127.0.0.{30 + number}"
-        settings = GatewaySettings(host=host, cluster=f"{COORDINATOR}:9000", require_keys=True, state_dir=self.folder / name)
+        settings = GatewaySettings(host=host, cluster=self.schedulers, require_keys=True, state_dir=self.folder / name)
         return Service(name, host, lambda: gateway(settings))
