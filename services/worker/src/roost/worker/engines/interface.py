@@ -358,16 +358,65 @@ class InProcess(Protocol):
         """Whether the model's measured memory use can be taken as final. Some servers allocate more during their first request."""
 
 
+@dataclass(frozen=True, slots=True)
+class SleepUse:
+    """What a server that can sleep takes outside the GPU, as measured.
+
+    - `host_bytes`: the RAM of its processes, without the page cache; 0 if that cannot be measured.
+    - `file_bytes`: its weights' file; 0 if it keeps its weights in RAM, or has not written them yet.
+    - `cached_bytes`: the part of that file which is in the page cache.
+    """
+
+    host_bytes: int = 0
+    file_bytes: int = 0
+    cached_bytes: int = 0
+
+
 @runtime_checkable
 class Sleepable(Protocol):
-    """A loaded model whose server can free its GPU memory and keep the weights in host memory."""
+    """A loaded model whose server can free its GPU memory, and later serve again without a start.
+
+    After EngineFailed or a cancelled call, the server must be stopped.
+    """
 
     @property
     def can_sleep(self) -> bool:
         """Whether the server was started with sleep enabled."""
 
-    async def sleep(self) -> int:
-        """Free the GPU memory. Return the bytes of host memory that the server then uses, or 0 if unknown. Raises EngineFailed."""
+    @property
+    def can_write_weights(self) -> bool:
+        """Whether the server can keep its weights in a file. Otherwise they go to RAM, which it may keep after a wake."""
+
+    async def prepare_sleep(self, *, to_file: bool) -> None:
+        """Do in advance what would slow the first sleep, while the server serves. Optional, and safe to cancel or to overlap a sleep."""
+
+    async def sleep(self, *, to_file: bool) -> SleepUse:
+        """Free the GPU memory. Keep the weights in a file if `to_file`, and otherwise in RAM. Raises EngineFailed."""
 
     async def wake(self) -> None:
-        """Make the sleeping model ready for requests again. Raises EngineFailed."""
+        """Make the sleeping model ready for requests again, and check that it has not changed. Raises EngineFailed."""
+
+    async def sleep_use(self) -> SleepUse:
+        """Measure the server, whether it is awake, asleep or parked."""
+
+
+@runtime_checkable
+class Parkable(Protocol):
+    """A model whose sleeping server the GPU's driver can checkpoint, so that it holds no GPU memory.
+
+    After EngineFailed or a cancelled call, the server must be stopped.
+    """
+
+    @property
+    def can_park(self) -> bool:
+        """Whether the server is on one GPU, and the driver is not known to fail at this."""
+
+    @property
+    def can_move(self) -> bool:
+        """Whether a parked server may be restored on another GPU of the same type."""
+
+    async def park(self) -> SleepUse:
+        """Move what the sleeping server keeps on its GPU to RAM. Raises EngineFailed."""
+
+    async def unpark(self, device: str) -> None:
+        """Restore the server, still asleep, on the GPU that `GpuSetup.devices` would name `device`. Raises EngineFailed."""

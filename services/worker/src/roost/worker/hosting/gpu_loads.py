@@ -307,7 +307,7 @@ class GpuLoads:
 
         async def sleep() -> None:
             nonlocal host_bytes
-            host_bytes = await model.sleep()
+            host_bytes = (await model.sleep(to_file=False)).host_bytes
 
         gpu_bytes = await self._monitor.shrink(self._usages[residency.key], sleep, held.gpu_bytes)
         return _holding(held, gpu_bytes, host_bytes or held.host_bytes)

@@ -17,7 +17,7 @@ from roost.worker.engines.command.freeze_check import FreezeCheck
 from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.context import RUN_ENDED, MemoryUse
-from roost.worker.engines.interface import UnloadFailed
+from roost.worker.engines.interface import SleepUse, UnloadFailed
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.client import ServerOwner
@@ -86,12 +86,22 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
     def can_sleep(self) -> bool:
         return self._server.sleep_calls is not None
 
-    async def sleep(self) -> int:
+    @property
+    def can_write_weights(self) -> bool:
+        return False
+
+    async def prepare_sleep(self, *, to_file: bool) -> None:
+        pass
+
+    async def sleep(self, *, to_file: bool) -> SleepUse:  # noqa: ARG002
         if self._server.sleep_calls is None:
             raise EngineFailed(self._spec.name, "its server was not started with sleep enabled")
         self._is_asleep = True
         await self._server.sleep_calls.sleep()
-        return (await asyncio.to_thread(self._process.measure)).memory_bytes if await self._is_measurable() else 0
+        return await self.sleep_use()
+
+    async def sleep_use(self) -> SleepUse:
+        return SleepUse((await asyncio.to_thread(self._process.measure)).memory_bytes if await self._is_measurable() else 0)
 
     async def wake(self) -> None:
         if self._server.sleep_calls is not None:
