@@ -11,7 +11,7 @@ import pytest
 from roost.cluster.conversations import HeldConversation
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.groups import ModelGroup
-from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
+from roost.cluster.models.tiers import FetchRates, Sleeper, StorageTier, StoredModel, WeightsPlace
 from roost.cluster.replica import Replica
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import (
@@ -150,7 +150,9 @@ FULL = WorkerState(
     peer_address="host:3",
     pools=(MemoryPool("host", 40, 6), MemoryPool("gpu0", 60, 14, 70, 5, 0.5, "card")),
     stored={
-        "asleep": StoredModel(StorageTier.ASLEEP, 5, footprint=Footprint(1, 4, 1, (0,), (4,))),
+        "asleep": StoredModel(
+            StorageTier.ASLEEP, 5, footprint=Footprint(1, 4, 1, (0,), (4,)), sleeper=Sleeper(WeightsPlace.DISK, 9, True, True, 0.5)
+        ),
         "loading": StoredModel(StorageTier.FETCHING, 3, 1),
     },
     fetch_rates=FetchRates(1024.0, 2048.0),

@@ -1,6 +1,6 @@
 """A worker's report with a model in every storage tier."""
 
-from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
+from roost.cluster.models.tiers import FetchRates, Sleeper, StorageTier, StoredModel, WeightsPlace
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 
 GB = 10**9
@@ -28,10 +28,23 @@ def tiered_worker(node_id: str) -> WorkerState:
             CatalogueModel("sql", "command", 0, base="qwen3-8b"),
         ),
         stored={
-            "gemma-4b": StoredModel(StorageTier.ASLEEP, 9 * GB),
+            "gemma-4b": StoredModel(
+                StorageTier.ASLEEP, 9 * GB, sleeper=Sleeper(WeightsPlace.PAGE_CACHE, 8 * GB, is_parked=True, wake_s=1.7)
+            ),
             "llama-70b": StoredModel(StorageTier.FETCHING, 40 * GB, 10 * GB),
             "smollm2": StoredModel(StorageTier.DISK, GB),
             "sql": StoredModel(StorageTier.READY),
         },
         fetch_rates=FetchRates(hub_bytes_per_s=8e7),
     )
+
+
+def many_sleepers(count: int, name: str = "model") -> dict[str, StoredModel]:
+    """Return sleepers whose weights are in each place in turn. Every second one is parked."""
+    stored = {}
+    for number in range(count):
+        place = list(WeightsPlace)[number % 3]
+        file_bytes = 0 if place is WeightsPlace.RAM else 16 * GB
+        sleeper = Sleeper(place, file_bytes, is_parked=number % 2 == 1, wake_s=(0.4, 0.8, 8.0)[number % 3] + number % 2)
+        stored[f"{name}-{number:03}"] = StoredModel(StorageTier.ASLEEP, 4 * GB, sleeper=sleeper)
+    return stored

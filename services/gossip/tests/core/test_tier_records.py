@@ -6,7 +6,7 @@ import pytest
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import Footprint, MemoryPool
-from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, StoredModel
+from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, Sleeper, StorageTier, StoredModel, WeightsPlace
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.gossip.core.publishing import Publisher
 from roost.gossip.core.records import MAX_PUBLISHED_STORED
@@ -119,3 +119,26 @@ def test_a_sleeping_models_footprint_waits_for_the_pool_records():
 def test_invalid_download_speeds_are_rejected():
     with pytest.raises(InvalidField):
         received(TierSidecar(STATE).cold.items() | {"r": record_to_bytes(FetchRates(float("nan"), 1.0))})
+
+
+def with_sleepers(count, **facts):
+    sleeper = Sleeper(WeightsPlace.PAGE_CACHE, 2**40, is_parked=True, can_move=True, wake_s=1.0)._replace(**facts)
+    stored = {f"{number:0128}": StoredModel(StorageTier.ASLEEP, 2**35, 0, Footprint(1, 0, 2**35, (0,)), sleeper) for number in range(count)}
+    timings = dict.fromkeys(stored, ModelTiming(load_time_s=50.0, wake_time_s=1.0, unload_time_s=0.1))
+    catalogue = tuple(CatalogueModel(name, "command", 2**36) for name in stored)
+    return replace(STATE, stored=stored, timings=timings, catalogue=catalogue, pools=(MemoryPool("host", 2**50), MemoryPool("gpu0", 2**40)))
+
+
+def test_a_hundred_sleepers_with_the_longest_names_all_arrive():
+    state = with_sleepers(100)
+    assert received(TierSidecar(state).cold.items()).stored == state.stored
+
+
+@pytest.mark.parametrize(
+    ("facts", "is_sent"),
+    [({"wake_s": 1.02}, False), ({"wake_s": 2.0}, True), ({"weights_in": WeightsPlace.DISK}, True), ({"can_move": False}, True)],
+)
+def test_a_sleeper_is_gossiped_again_unless_only_its_wake_time_drifts(facts, is_sent):
+    sidecar, changed = TierSidecar(with_sleepers(1)), with_sleepers(1, **facts)
+    sidecar.report(changed, 1.0)
+    assert (received(sidecar.cold.items()).stored == changed.stored) == is_sent

@@ -110,7 +110,7 @@ class _StoredTierEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StoredTier
     STORED_TIER_READY: _StoredTier.ValueType  # 1
     """A LoRA adapter that is loaded into its base model."""
     STORED_TIER_ASLEEP: _StoredTier.ValueType  # 2
-    """The engine's process is alive, with the weights in host memory. Any load may evict it."""
+    """The engine's process is alive, and its weights have left the GPU. Any load may evict it."""
     STORED_TIER_DISK: _StoredTier.ValueType  # 3
     """The worker has the files of a model that must be downloaded or built."""
     STORED_TIER_FETCHING: _StoredTier.ValueType  # 4
@@ -124,12 +124,36 @@ STORED_TIER_UNSPECIFIED: StoredTier.ValueType  # 0
 STORED_TIER_READY: StoredTier.ValueType  # 1
 """A LoRA adapter that is loaded into its base model."""
 STORED_TIER_ASLEEP: StoredTier.ValueType  # 2
-"""The engine's process is alive, with the weights in host memory. Any load may evict it."""
+"""The engine's process is alive, and its weights have left the GPU. Any load may evict it."""
 STORED_TIER_DISK: StoredTier.ValueType  # 3
 """The worker has the files of a model that must be downloaded or built."""
 STORED_TIER_FETCHING: StoredTier.ValueType  # 4
 """The files are being downloaded, copied or converted. The model holds no memory yet."""
 Global___StoredTier: _TypeAlias = StoredTier  # noqa: Y015
+
+class _WeightsPlace:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _WeightsPlaceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WeightsPlace.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    WEIGHTS_PLACE_UNSPECIFIED: _WeightsPlace.ValueType  # 0
+    """In the RAM of its own process. A value that the receiver does not know counts as WEIGHTS_PLACE_DISK."""
+    WEIGHTS_PLACE_PAGE_CACHE: _WeightsPlace.ValueType  # 1
+    """In a file, most of which is in the page cache."""
+    WEIGHTS_PLACE_DISK: _WeightsPlace.ValueType  # 2
+    """In a file that must be read from the disk."""
+
+class WeightsPlace(_WeightsPlace, metaclass=_WeightsPlaceEnumTypeWrapper):
+    """Where a sleeping server's weights are."""
+
+WEIGHTS_PLACE_UNSPECIFIED: WeightsPlace.ValueType  # 0
+"""In the RAM of its own process. A value that the receiver does not know counts as WEIGHTS_PLACE_DISK."""
+WEIGHTS_PLACE_PAGE_CACHE: WeightsPlace.ValueType  # 1
+"""In a file, most of which is in the page cache."""
+WEIGHTS_PLACE_DISK: WeightsPlace.ValueType  # 2
+"""In a file that must be read from the disk."""
+Global___WeightsPlace: _TypeAlias = WeightsPlace  # noqa: Y015
 
 class _Action:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -1126,6 +1150,44 @@ class Footprint(_message.Message):
 Global___Footprint: _TypeAlias = Footprint  # noqa: Y015
 
 @_typing.final
+class Sleeper(_message.Message):
+    """A sleeping server."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WEIGHTS_IN_FIELD_NUMBER: _builtins.int
+    FILE_BYTES_FIELD_NUMBER: _builtins.int
+    PARKED_FIELD_NUMBER: _builtins.int
+    CAN_MOVE_FIELD_NUMBER: _builtins.int
+    WAKE_S_FIELD_NUMBER: _builtins.int
+    weights_in: Global___WeightsPlace.ValueType
+    """Where its weights are."""
+    file_bytes: _builtins.int
+    """Bytes of its weights' file, at most 2^63 - 1. 0: it has none."""
+    parked: _builtins.bool
+    """The GPU's driver has checkpointed it, so it holds no GPU memory. False: it keeps what its footprint says."""
+    can_move: _builtins.bool
+    """It is parked, and may wake on another GPU. False: it wakes on the GPUs of its footprint."""
+    wake_s: _builtins.float
+    """Expected seconds from asleep to ready, at most 10^9. 0: not stated."""
+    def __init__(
+        self,
+        *,
+        weights_in: Global___WeightsPlace.ValueType = ...,
+        file_bytes: _builtins.int = ...,
+        parked: _builtins.bool = ...,
+        can_move: _builtins.bool = ...,
+        wake_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_move", b"can_move", "file_bytes", b"file_bytes", "parked", b"parked", "wake_s", b"wake_s", "weights_in", b"weights_in"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Sleeper: _TypeAlias = Sleeper  # noqa: Y015
+
+@_typing.final
 class StoredModel(_message.Message):
     """One model that a worker has stored. Sizes are at most 2^63 - 1."""
 
@@ -1136,6 +1198,7 @@ class StoredModel(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     DONE_BYTES_FIELD_NUMBER: _builtins.int
     FOOTPRINT_FIELD_NUMBER: _builtins.int
+    SLEEPER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     tier: Global___StoredTier.ValueType
@@ -1148,6 +1211,10 @@ class StoredModel(_message.Message):
     def footprint(self) -> Global___Footprint:
         """Where a sleeping model's memory is. Absent: all of size_bytes is in the host pool."""
 
+    @_builtins.property
+    def sleeper(self) -> Global___Sleeper:
+        """The rest about a sleeping model. Absent: every field has its zero value, or the model is not asleep."""
+
     def __init__(
         self,
         *,
@@ -1156,10 +1223,11 @@ class StoredModel(_message.Message):
         size_bytes: _builtins.int = ...,
         done_bytes: _builtins.int = ...,
         footprint: Global___Footprint | None = ...,
+        sleeper: Global___Sleeper | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "sleeper", b"sleeper"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "footprint", b"footprint", "name", b"name", "size_bytes", b"size_bytes", "tier", b"tier"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "footprint", b"footprint", "name", b"name", "size_bytes", b"size_bytes", "sleeper", b"sleeper", "tier", b"tier"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -56,10 +56,15 @@ from roost.v1.messages_pb2 import STORED_TIER_UNSPECIFIED as STORED_TIER_UNSPECI
 from roost.v1.messages_pb2 import ScheduleRequest as ScheduleRequest
 from roost.v1.messages_pb2 import ScheduleResponse as ScheduleResponse
 from roost.v1.messages_pb2 import ServerSpeeds as ServerSpeeds
+from roost.v1.messages_pb2 import Sleeper as Sleeper
 from roost.v1.messages_pb2 import Storage as Storage
 from roost.v1.messages_pb2 import StoredModel as StoredModel
 from roost.v1.messages_pb2 import StoredTier as StoredTier
 from roost.v1.messages_pb2 import TypicalRequest as TypicalRequest
+from roost.v1.messages_pb2 import WEIGHTS_PLACE_DISK as WEIGHTS_PLACE_DISK
+from roost.v1.messages_pb2 import WEIGHTS_PLACE_PAGE_CACHE as WEIGHTS_PLACE_PAGE_CACHE
+from roost.v1.messages_pb2 import WEIGHTS_PLACE_UNSPECIFIED as WEIGHTS_PLACE_UNSPECIFIED
+from roost.v1.messages_pb2 import WeightsPlace as WeightsPlace
 from roost.v1.messages_pb2 import WorkerLoadReport as WorkerLoadReport
 import abc as _abc_1
 import grpc as _grpc

@@ -18,7 +18,7 @@ from roost.client.results import (
 from roost.cluster.decision import Action
 from roost.cluster.memory.pool_use import PoolUse
 from roost.cluster.models.tier_use import TierUse
-from roost.cluster.models.tiers import StorageTier, StoredModel
+from roost.cluster.models.tiers import Sleeper, StorageTier, StoredModel, WeightsPlace
 from roost.infra.errors import RemoteError
 
 __all__ = [
@@ -40,9 +40,11 @@ __all__ = [
     "PoolUse",
     "RemoteError",
     "RoostClient",
+    "Sleeper",
     "StorageTier",
     "StoredModel",
     "TierUse",
+    "WeightsPlace",
     "WorkerOutcome",
     "WorkerSnapshot",
     "image",

@@ -8,7 +8,8 @@ from placement_cases import GB
 
 from roost.cluster.decision import Action, PlacementRequest
 from roost.cluster.errors import NoWorkers
-from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
+from roost.cluster.memory.pools import Footprint, MemoryPool
+from roost.cluster.models.tiers import FetchRates, Sleeper, StorageTier, StoredModel, WeightsPlace
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.scheduler.config import SchedulerConfig
@@ -182,3 +183,30 @@ def test_an_adapter_that_a_worker_adds_later_is_placed_there():
     assert decider.preview(PlacementRequest("r", "a-support"), 0.0).worker_id == "offers"
     report(decider, worker("base", "a", sequence=2))
     assert place(decider, "a-support").worker_id == "base"
+
+
+@both_planes
+def test_a_wake_costs_what_the_worker_expects_from_where_the_weights_are(is_view_shared):
+    on_disk = ASLEEP._replace(sleeper=Sleeper(WeightsPlace.DISK, SIZE, wake_s=8.0))
+    cached = ASLEEP._replace(sleeper=Sleeper(WeightsPlace.PAGE_CACHE, SIZE, wake_s=0.8))
+    decider = cluster(worker("cold", stored={"a": on_disk}), worker("warm", stored={"a": cached}), is_view_shared=is_view_shared)
+    assert [cost_on(decider, name).load_s for name in ("cold", "warm")] == [8.0, 0.8]
+    assert place(decider).worker_id == "warm"
+
+
+@pytest.mark.parametrize(("can_move", "victims"), [(True, []), (False, ["b"])])
+def test_a_parked_sleeper_that_can_move_evicts_nothing_while_another_gpu_is_free(can_move, victims):
+    needs = Footprint(1, SIZE, 0)
+    parked = StoredModel(StorageTier.ASLEEP, GB, 0, Footprint(1, 0, GB, (0,)), Sleeper(is_parked=True, can_move=can_move))
+    state = worker(
+        "w",
+        stored={"a": parked},
+        models={"b": ModelStatus("b", ModelPhase.READY, SIZE, footprint=needs._replace(cards=(0,)))},
+        catalogue=tuple(replace(each, footprint=needs) for each in BASES),
+        pools=(MemoryPool("host", SIZE, GB), MemoryPool("gpu0", SIZE, SIZE), MemoryPool("gpu1", SIZE)),
+        memory_capacity_bytes=3 * SIZE,
+        memory_used_bytes=SIZE + GB,
+    )
+    placer = cluster(state).placer
+    predicted = placer.plan_context.costs.eviction.predicted_victims(placer.fleet.get("w"), "a")
+    assert [each.replica.model for each in predicted] == victims

@@ -5,7 +5,17 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.tier_checks import check_rates, check_stored
-from roost.cluster.models.tiers import MAX_STORED_MODELS, NOTHING_STORED, UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
+from roost.cluster.models.tiers import (
+    MAX_STORED_MODELS,
+    NOTHING_STORED,
+    PLAIN_SLEEPER,
+    UNMEASURED_RATES,
+    FetchRates,
+    Sleeper,
+    StorageTier,
+    StoredModel,
+    WeightsPlace,
+)
 from roost.cluster.replica import ModelOrReplica, from_wire_name, to_wire_name
 from roost.infra.codec.memory_pools import footprint_from_wire, footprint_to_wire
 from roost.v1 import messages_pb2
@@ -17,6 +27,27 @@ TIERS: Final[Mapping[StorageTier, messages_pb2.StoredTier.ValueType]] = {
     StorageTier.FETCHING: messages_pb2.STORED_TIER_FETCHING,
 }
 TIER_OF: Final = {number: tier for tier, number in TIERS.items()}
+PLACES: Final[Mapping[WeightsPlace, messages_pb2.WeightsPlace.ValueType]] = {
+    WeightsPlace.RAM: messages_pb2.WEIGHTS_PLACE_UNSPECIFIED,
+    WeightsPlace.PAGE_CACHE: messages_pb2.WEIGHTS_PLACE_PAGE_CACHE,
+    WeightsPlace.DISK: messages_pb2.WEIGHTS_PLACE_DISK,
+}
+PLACE_OF: Final = {number: place for place, number in PLACES.items()}
+
+
+def _sleeper_to_wire(sleeper: Sleeper) -> messages_pb2.Sleeper:
+    return messages_pb2.Sleeper(
+        weights_in=PLACES[sleeper.weights_in],
+        file_bytes=sleeper.file_bytes,
+        parked=sleeper.is_parked,
+        can_move=sleeper.can_move,
+        wake_s=sleeper.wake_s,
+    )
+
+
+def _sleeper_from_wire(wire: messages_pb2.Sleeper) -> Sleeper:
+    place = PLACE_OF.get(wire.weights_in, WeightsPlace.DISK)
+    return Sleeper(place, wire.file_bytes, is_parked=wire.parked, can_move=wire.can_move, wake_s=wire.wake_s)
 
 
 def stored_model_to_wire(name: str, model: StoredModel) -> messages_pb2.StoredModel:
@@ -26,6 +57,7 @@ def stored_model_to_wire(name: str, model: StoredModel) -> messages_pb2.StoredMo
         size_bytes=model.size_bytes,
         done_bytes=model.done_bytes,
         footprint=None if model.footprint is None else footprint_to_wire(model.footprint),
+        sleeper=None if model.sleeper == PLAIN_SLEEPER else _sleeper_to_wire(model.sleeper),
     )
 
 
@@ -39,7 +71,8 @@ def stored_model_from_wire(wire: messages_pb2.StoredModel, pool_count: int) -> S
         return None
     has_footprint = pool_count and wire.HasField("footprint")
     footprint = footprint_from_wire(wire.footprint, "storage.models.footprint", pool_count - 1) if has_footprint else None
-    return check_stored(wire.name, StoredModel(tier, wire.size_bytes, wire.done_bytes, footprint))
+    sleeper = _sleeper_from_wire(wire.sleeper) if wire.HasField("sleeper") else PLAIN_SLEEPER
+    return check_stored(wire.name, StoredModel(tier, wire.size_bytes, wire.done_bytes, footprint, sleeper))
 
 
 def rates_to_wire(rates: FetchRates) -> messages_pb2.FetchRates:

@@ -375,14 +375,15 @@ def _waiting_for_own_slots(candidate: Candidate, request: PlacementRequest, stat
 
 
 def _holding_on(candidate: Candidate, model: str, known: CatalogueModel) -> Holding:
-    """Return the host and GPU memory that the candidate's replica needs. One in sleep mode must wake on the same GPUs as before."""
+    """Return the host and GPU memory that the candidate's replica needs. A sleeper wakes on its former GPUs, unless it can move."""
     worker = candidate.host
     if known.footprint is None or not worker.state.pools:
         return Holding(known.size_bytes)
     replica = candidate.replica_of(model)
     stored = worker.state.stored.get(replica.key)
-    if stored is not None and stored.footprint is not None and len(stored.footprint.cards) == known.footprint.gpus:
-        return holding_of(known).on(stored.footprint.cards)
+    former = None if stored is None or stored.sleeper.can_move else stored.footprint
+    if former is not None and len(former.cards) == known.footprint.gpus:
+        return holding_of(known).on(former.cards)
     return holding_of(known).avoiding(worker.sibling_cards(replica))
 
 

@@ -12,7 +12,7 @@ from roost.cluster.model_spec import GGUF_ENGINES, is_external
 from roost.cluster.models.tiers import EXTERNAL, WAKE_BYTES_PER_S, StorageTier
 from roost.cluster.tracking.stored_models import has_adapter_loaded, tier_on
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, ModelTiming
+from roost.cluster.worker_state import CatalogueModel, ModelTiming, WorkerState
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.tuning.values import Tuning
 
@@ -101,8 +101,8 @@ class LoadTimes:
         load_s, sleeping_on = self.disk_load_s(candidate, model), self._view.storage.asleep.of(model)
         if not sleeping_on:
             return load_s
-        timing = self._view.entries[sleeping_on[0]].state.timings.get(model, _NO_TIMING)
-        return min(load_s, timing.wake_time_s or self._size_bytes(candidate, model) / WAKE_BYTES_PER_S)
+        wake_s = _reported_wake_s(self._view.entries[sleeping_on[0]].state, model)
+        return min(load_s, wake_s or self._size_bytes(candidate, model) / WAKE_BYTES_PER_S)
 
     def return_s(self, candidate: Candidate, model: str) -> float:
         """Return the seconds that a model needs to come back after an eviction. One that has woken on this worker will sleep again."""
@@ -147,9 +147,8 @@ class LoadTimes:
         return timing.load_time_s or (0.0 if known is None else known.load_time_s) or self._tuning.default_adapter_load_s
 
     def _wake_s(self, candidate: Candidate, model: str) -> float:
-        """Return the seconds to wake a model from sleep mode: as measured on this worker, else estimated from the model's size."""
-        timing = candidate.state.timings.get(model, _NO_TIMING)
-        return timing.wake_time_s or self._size_bytes(candidate, model) / WAKE_BYTES_PER_S
+        """Return the seconds to wake a model from sleep mode: as this worker reports, else estimated from the model's size."""
+        return _reported_wake_s(candidate.state, model) or self._size_bytes(candidate, model) / WAKE_BYTES_PER_S
 
     def fetch_s(self, candidate: Candidate, model: str, tier: StorageTier | None) -> float:
         """Estimate the seconds that the worker needs to download the model's files from another worker or the model hub."""
@@ -170,6 +169,14 @@ class LoadTimes:
             return timing.load_time_s
         measured_s = self.by_model.get(model)
         return _default_load_s(catalogue_entry(self._view, candidate, model), self._tuning) if measured_s is None else measured_s
+
+
+def _reported_wake_s(state: WorkerState, model: str) -> float:
+    """Return the wake time that the worker expects from where the weights are now, else its mean of past wakes, else 0.0."""
+    stored = state.stored.get(model)
+    if stored is not None and stored.sleeper.wake_s:
+        return stored.sleeper.wake_s
+    return state.timings.get(model, _NO_TIMING).wake_time_s
 
 
 def catalogue_entry(view: ClusterView, candidate: Candidate, model: str) -> CatalogueModel | None:

@@ -14,7 +14,7 @@ from roost.cluster.memory.pool_checks import check_footprint, check_pools
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.replicas import all_replicas, by_model
 from roost.cluster.models.tier_checks import check_rates, check_stored
-from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, StoredModel
+from roost.cluster.models.tiers import NOTHING_STORED, PLAIN_SLEEPER, FetchRates, Sleeper, StorageTier, StoredModel, WeightsPlace
 from roost.cluster.replica import ModelOrReplica, as_replica, from_wire_name, to_wire_name
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values
 from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest, checked
@@ -71,6 +71,7 @@ PHASE: Final = EnumCodec({"loading": ModelPhase.LOADING, "ready": ModelPhase.REA
 TIER: Final = EnumCodec(
     {"ready": StorageTier.READY, "asleep": StorageTier.ASLEEP, "disk": StorageTier.DISK, "fetching": StorageTier.FETCHING}
 )
+WEIGHTS_PLACE: Final = EnumCodec({"ram": WeightsPlace.RAM, "page_cache": WeightsPlace.PAGE_CACHE, "disk": WeightsPlace.DISK})
 
 
 def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
@@ -241,8 +242,20 @@ def _stored_to_json(stored: Mapping[ModelOrReplica, StoredModel], before: Mappin
 
 
 def _stored_row(name: ModelOrReplica, model: StoredModel) -> Json:
-    footprint = () if model.footprint is None else (footprint_to_json(model.footprint),)
-    return (to_wire_name(name), TIER.write(model.tier), model.size_bytes, model.done_bytes, *footprint)
+    row = to_wire_name(name), TIER.write(model.tier), model.size_bytes, model.done_bytes
+    footprint = None if model.footprint is None else footprint_to_json(model.footprint)
+    if model.sleeper != PLAIN_SLEEPER:
+        return (*row, footprint, _sleeper_to_json(model.sleeper))
+    return row if footprint is None else (*row, footprint)
+
+
+def _sleeper_to_json(sleeper: Sleeper) -> Json:
+    return (WEIGHTS_PLACE.write(sleeper.weights_in), sleeper.file_bytes, sleeper.is_parked, sleeper.can_move, sleeper.wake_s)
+
+
+def _sleeper_from_json(row: object) -> Sleeper:
+    place, file_bytes, is_parked, can_move, wake_s = columns(row)
+    return Sleeper(WEIGHTS_PLACE.read(place), index(file_bytes), is_parked=bool(is_parked), can_move=bool(can_move), wake_s=wake_s)
 
 
 def _stored_from_json(fields: Fields, before: Mapping[ModelOrReplica, StoredModel]) -> Mapping[ModelOrReplica, StoredModel]:
@@ -254,12 +267,13 @@ def _stored_from_json(fields: Fields, before: Mapping[ModelOrReplica, StoredMode
         return before
     rows, stored = (fields["stored"], {}) if "stored" in fields else (fields["stored_changes"], dict(before))
     for row in cast("Rows", rows):
-        name, tier, size_bytes, done_bytes, footprint = columns(row, "", None, 0, 0, None)
+        name, tier, size_bytes, done_bytes, footprint, sleeper = columns(row, "", None, 0, 0, None, None)
         if tier is None:
             stored.pop(from_wire_name(name), None)
         else:
             footprint = None if footprint is None else footprint_from_json(footprint)
-            model = StoredModel(tier=TIER.read(tier), size_bytes=index(size_bytes), done_bytes=index(done_bytes), footprint=footprint)
+            sleeper = PLAIN_SLEEPER if sleeper is None else _sleeper_from_json(sleeper)
+            model = StoredModel(TIER.read(tier), index(size_bytes), index(done_bytes), footprint, sleeper)
             stored[from_wire_name(name)] = check_stored(name, model)
     return stored or NOTHING_STORED
 

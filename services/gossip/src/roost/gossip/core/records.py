@@ -264,6 +264,9 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
         return strikes(before) != strikes(after)
     if isinstance(before, StoredModel) and isinstance(after, StoredModel) and before.tier is after.tier is StorageTier.FETCHING:
         return _has_progressed(before, after)
+    if isinstance(before, StoredModel) and isinstance(after, StoredModel):
+        retimed = before._replace(sleeper=before.sleeper._replace(wake_s=after.sleeper.wake_s))
+        return retimed != after or differs(before.sleeper.wake_s, after.sleeper.wake_s, TIMING_STEP)
     return True
 
 
