@@ -148,11 +148,51 @@ PROMPTS: Final = Row(
     ),
 )
 
+SLEEPERS: Final = Row(
+    "Sleeping servers",
+    (
+        Panel(
+            "Sleepers by where their weights are",
+            "Weights on disk wake slowly, and more RAM would keep them in the page cache. A parked sleeper holds no GPU memory.",
+            "short",
+            (
+                Query(total("roost_sleepers", "weights", where='parked="false"'), "{{weights}}"),
+                Query(total("roost_sleepers", "weights", where='parked="true"'), "{{weights}}, parked"),
+            ),
+            is_stacked=True,
+            width=12,
+        ),
+        Panel(
+            "What sleepers take",
+            "The RAM of their processes, their weights' files, and what they keep on GPUs. Only these limit their number.",
+            "bytes",
+            (Query(total("roost_sleeper_bytes", "resource"), "{{resource}}"),),
+            width=12,
+        ),
+        Panel(
+            "Wake time",
+            "The mean time from asleep to ready, by where the weights were. It should be far below the load time.",
+            "s",
+            (Query(mean("roost_wake_seconds", "weights", "parked"), "{{weights}}, parked: {{parked}}"),),
+            no_data_text="no wakes",
+            width=12,
+        ),
+        Panel(
+            "Failed sleep steps",
+            "Failures per second. A failure can cost a new start of the server, and the worker's log says why.",
+            "ops",
+            (Query(nonzero_rate("roost_sleep_failures_total", "step"), "{{step}}"),),
+            no_data_text="no failures",
+            width=12,
+        ),
+    ),
+)
+
 DASHBOARD: Final = Dashboard(
     "cache",
     "Roost model cache and prompt cache",
     "Why models are loaded again, and why prompts are computed again.",
-    (MODELS, PROMPTS),
+    (MODELS, PROMPTS, SLEEPERS),
     (*PROCESSES, MODEL),
     ANNOTATIONS,
 )

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from rich.console import Console
-from tier_reports import GB, tiered_worker
+from tier_reports import GB, many_sleepers, tiered_worker
 
 from roost.cli.output.json_views import state_json
 from roost.cli.output.tables import state_view
@@ -82,3 +82,20 @@ def test_explain_has_a_tier_column_only_if_the_scheduler_names_tiers(tier):
     text = shown(candidates_table(explained), 200)
     assert ("TIER" in text, "peer" in text) == (bool(tier), bool(tier))
     assert explained_json(explained)["considered"][0]["tier"] == tier
+
+
+def test_thirty_sleepers_take_a_row_for_each_place_with_its_wake_times():
+    state = cluster_of(replace(WORKER, stored=many_sleepers(30)))
+    in_ram, cached, on_disk = [line for line in shown(state_view(state), 300).splitlines() if "asleep" in line]
+    assert ("RAM" in in_ram, "0.4-1.4 s" in in_ram, "model-003 (parked)" in in_ram) == (True,) * 3
+    assert ("page cache" in cached, "0.8-1.8 s" in cached, "disk" in on_disk, "8.0-9.0 s" in on_disk) == (True,) * 4
+    [worker] = worker_rows(state, {})
+    assert len([line for line in worker.details if "asleep" in line]) == 3
+
+
+def test_json_and_top_say_where_a_sleepers_weights_are():
+    state = cluster_of(WORKER)
+    sleeper = state_json(state)["workers"][0]["stored"][1]
+    assert sleeper.items() >= {"weights_in": "page_cache", "file_bytes": 8 * GB, "is_parked": True, "wake_s": 1.7}.items()
+    [details] = ["\n".join(row.details) for row in model_rows(state) if row.name == "gemma-4b"]
+    assert ("page cache" in details, "1.7 s" in details) == (True, True)

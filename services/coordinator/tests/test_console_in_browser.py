@@ -221,6 +221,7 @@ async def test_storage_tiers_are_shown_only_if_a_worker_uses_them(tmp_path: Path
             await page.locator("#tiers").get_by_role("heading", name="worker-1").wait_for()
             fetching, asleep, adapters, disk = await page.locator("#tiers li").all_inner_texts()
             assert ("25 %" in fetching, "gemma-4b" in asleep, "sql" in adapters, "smollm2" in disk) == (True,) * 4
+            assert ("page cache" in asleep, "1.7 s" in asleep) == (True, True)
             await keep(page, "console-tiers", tmp_path)
             assert await complaints(page) == []
 

@@ -109,5 +109,6 @@ def test_a_group_of_workers_counts_its_stored_models_and_a_single_worker_names_t
     group, single = rows(
         build_frame(snapshot(*(ConsoleWorker(tiered_worker(f"w{at}"), liveness, 0.5) for at, liveness in enumerate(livenesses))))
     )
-    assert group["tiers"][1] == {"name": "asleep", "count": 39, "bytes": 39 * 9 * GB, "models": []}
+    notes = [("Weights", "in the page cache"), ("Wake", "1.7 s"), ("Parked", "39 of 39")]
+    assert group["tiers"][1] == {"name": "asleep", "count": 39, "bytes": 39 * 9 * GB, "models": [], "notes": notes}
     assert single["tiers"][0] == {"name": "fetching", "count": 1, "bytes": 40 * GB, "models": [("llama-70b", 40 * GB, 0.25)]}

@@ -6,6 +6,7 @@ from roost.cli.runner import Json
 from roost.client.results import ClusterState, Decision, ModelSnapshot, PlannedStep, WorkerOutcome, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
 from roost.cluster.models.replicas import replicas_of
+from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CacheCounters, CacheResult, ModelStatus, WorkerState
 from roost.flow.stream_events import Resumed
@@ -82,7 +83,7 @@ def worker_json(worker: WorkerSnapshot) -> dict[str, Json]:
         ],
         "pools": [_pool_json(use) for use in worker.pools],
         "stored": [
-            {"name": name, "tier": use.label, **attributes(model, "size_bytes", "done_bytes")}
+            {"name": name, "tier": use.label, **attributes(model, "size_bytes", "done_bytes"), **_sleeper_json(model)}
             for use in worker.tiers
             for name, model in use.models.items()
         ],
@@ -93,6 +94,12 @@ def worker_json(worker: WorkerSnapshot) -> dict[str, Json]:
         "epoch": state.epoch,
         "sequence": state.sequence,
     }
+
+
+def _sleeper_json(model: StoredModel) -> dict[str, Json]:
+    if model.tier is not StorageTier.ASLEEP:
+        return {}
+    return {"weights_in": model.sleeper.weights_in.value, **attributes(model.sleeper, "file_bytes", "is_parked", "can_move", "wake_s")}
 
 
 def _status_json(state: WorkerState, status: ModelStatus) -> dict[str, Json]:

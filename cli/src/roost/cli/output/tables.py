@@ -14,7 +14,7 @@ from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, 
 from roost.cluster.gpu_status import SKIPPED_FOR_LOST_GPU
 from roost.cluster.memory.pool_use import gpu_names
 from roost.cluster.models.replicas import labelled
-from roost.cluster.models.tier_use import fetched_share
+from roost.cluster.models.tier_use import PLACE_LABELS, TierUse, fetched_share, sleepers_by_place, wake_text
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.names import printable
 from roost.cluster.problems import is_overdue
@@ -104,12 +104,29 @@ def totals_line(state: ClusterState) -> str:
 
 
 def stored_text(stored: Mapping[ModelOrReplica, StoredModel]) -> str:
-    """Format the first few model names in `stored`, then "and N more". A model that is downloading also shows its progress."""
-    names = [
-        f"{name} ({_progress_text(model)})" if model.tier is StorageTier.FETCHING else str(name)
-        for name, model in islice(stored.items(), _MAX_STORED_NAMES)
-    ]
+    """Format the first few model names in `stored`, then "and N more". A download shows its progress, and a parked sleeper says so."""
+    names = [_stored_name(name, model) for name, model in islice(stored.items(), _MAX_STORED_NAMES)]
     return ", ".join(names) + (f" and {len(stored) - len(names)} more" if len(stored) > len(names) else "")
+
+
+def _stored_name(name: ModelOrReplica, model: StoredModel) -> str:
+    if model.tier is StorageTier.FETCHING:
+        return f"{name} ({_progress_text(model)})"
+    return f"{name} (parked)" if model.sleeper.is_parked else str(name)
+
+
+def tier_parts(use: TierUse) -> list[tuple[TierUse, str]]:
+    """Split the sleepers by where their weights are, each part with a note on that and on its wake time. Another tier stays whole."""
+    if use.tier is not StorageTier.ASLEEP:
+        return [(use, "")]
+    parts = []
+    for place, models in sleepers_by_place(use.models).items():
+        file_bytes = sum(each.sleeper.file_bytes for each in models.values())
+        note = f"{size_text(file_bytes) if file_bytes else 'weights'} {PLACE_LABELS[place]}"
+        if wake := wake_text(models.values()):
+            note += f", wake {wake}"
+        parts.append((use._replace(models=models), note))
+    return parts
 
 
 def _progress_text(model: StoredModel) -> str:
@@ -201,7 +218,9 @@ def tiers_table(workers: Sequence[WorkerSnapshot]) -> TextTable:
     new_table = table("WORKER", "TIER", "SIZE", "MODELS", right=("SIZE",))
     for worker in workers:
         for use in worker.tiers:
-            new_table.add_row(Text(worker.state.node_id), use.label, size_text(use.size_bytes), Text(stored_text(use.models)))
+            for part, note in tier_parts(use):
+                names = f"{note}: {stored_text(part.models)}" if note else stored_text(part.models)
+                new_table.add_row(Text(worker.state.node_id), part.label, size_text(part.size_bytes), Text(names))
     new_table.optional = ("SIZE",)
     return new_table
 

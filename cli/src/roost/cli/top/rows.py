@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from roost.cli.output.tables import listed_bytes, percent_text, size_text, stored_text
+from roost.cli.output.tables import listed_bytes, percent_text, size_text, stored_text, tier_parts
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
 from roost.cluster.models.replicas import labelled, replica_on
-from roost.cluster.models.tier_use import tier_uses
+from roost.cluster.models.tier_use import TierUse, tier_uses
 from roost.cluster.models.tiers import StoredModel
 from roost.cluster.reach import describe_address, status_of
 from roost.cluster.replica import ModelOrReplica, further_replicas
@@ -91,9 +91,15 @@ def _worker_row(worker: WorkerSnapshot, activity: Activity, *, has_gpus: bool) -
     )
     address = state.reach_problem or describe_address(state.address, state.reach) or "no address"
     summary = f"{address} · last report {worker.age_s:.1f} s ago · {worker.reservations} reservations"
-    tiers = (f"{use.label}: {stored_text(use.models)}" for use in worker.tiers)
+    tiers = (f"{label}: {names}" for label, names in _tier_lines(worker.tiers))
     details = (summary, *(_resident(label, each, gpu_names(state, each)) for label, each in labelled(state.models)), *tiers)
     return TopRow(state.node_id, cells, details, is_unhealthy=worker.liveness.value != "live")
+
+
+def _tier_lines(uses: Sequence[TierUse]) -> list[tuple[str, str]]:
+    """Return a label and the names for each tier, and for each place of sleepers' weights."""
+    parts = [each for use in uses for each in tier_parts(use)]
+    return [(f"{part.label} ({note})" if note else part.label, stored_text(part.models)) for part, note in parts]
 
 
 def _percent(share: float | None) -> Cell:
@@ -167,11 +173,12 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot], *, is
     places = [
         f"ready on {', '.join(snapshot.ready_on) or 'no worker'}",
         f"loading on {', '.join(snapshot.loading_on) or 'no worker'}",
-        *(f"{use.label} on {stored_text(use.models)}" for use in tier_uses(stored)),
+        *(f"{label} on {names}" for label, names in _tier_lines(tier_uses(stored))),
         *(f"fails on {each.worker_id}: {each.why}" for each in snapshot.passed_over),
     ]
     if is_one_machine:
-        places = [*(use.label for use in tier_uses(stored)), *(f"fails: {each.why}" for each in snapshot.passed_over)]
+        places = [label for label, _ in _tier_lines(tier_uses(stored))]
+        places += [f"fails: {each.why}" for each in snapshot.passed_over]
     key = further_replicas(name)
     failed = [(each.state.node_id, each.state.failing[key].why) for each in workers if key in each.state.failing]
     places += [f"a replica has failed{'' if is_one_machine else f' on {node_id}'}: {why}" for node_id, why in failed]

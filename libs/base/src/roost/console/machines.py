@@ -109,7 +109,8 @@ def _bars(workers: Sequence[ConsoleWorker]) -> list[Bar]:
             if block["state"] == "asleep" and footprint.host_bytes:  # the little RAM of a running GPU server is left unnamed
                 in_ram.append(_sized(block, footprint.host_bytes))
             for card, size_bytes in zip(footprint.cards, footprint.gpu_sizes, strict=False):
-                if 0 <= card < len(on_gpus):
+                is_parked = block["state"] == "asleep" and not size_bytes
+                if 0 <= card < len(on_gpus) and not is_parked:
                     on_gpus[card].append(_sized(block, size_bytes))
         prefix = f"{state.node_id} " if len(workers) > 1 else ""
         bars += [_bar(pool._replace(name=prefix + pool.name), blocks) for pool, blocks in zip(state.pools[1:], on_gpus, strict=True)]

@@ -12,8 +12,8 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple, cast
 
-from roost.cluster.models.tier_use import TIER_LABELS, fetched_share
-from roost.cluster.models.tiers import StorageTier, StoredModel
+from roost.cluster.models.tier_use import PLACE_LABELS, TIER_LABELS, fetched_share, wake_text
+from roost.cluster.models.tiers import StorageTier, StoredModel, WeightsPlace
 from roost.cluster.replica import model_of
 from roost.cluster.worker_state import Liveness
 from roost.console.machines import machines_of, status_label
@@ -164,10 +164,31 @@ def _tiers(workers: Sequence[ConsoleWorker]) -> Json:
             for name, model in state.stored.items():
                 grouped.setdefault(model.tier, []).append((str(name), model))
     named = MAX_TIER_MODELS if len(workers) == 1 else 0
-    return [_tier(label, grouped[tier], named) for tier, label in TIER_LABELS.items() if tier in grouped]
+    cards: list[Json] = []
+    for tier, label in TIER_LABELS.items():
+        if tier is StorageTier.ASLEEP:
+            cards += _sleeper_cards(grouped.get(tier, []), named)
+        elif tier in grouped:
+            cards.append(_tier(label, grouped[tier], named))
+    return cards
 
 
-def _tier(label: str, models: Sequence[tuple[str, StoredModel]], named: int) -> Json:
+def _sleeper_cards(sleepers: Sequence[tuple[str, StoredModel]], named: int) -> list[Json]:
+    """Describe the sleepers with a card for each place of their weights. Its `notes` are lines of a label and a value."""
+    cards: list[Json] = []
+    for place in WeightsPlace:
+        here = [(name, model) for name, model in sleepers if model.sleeper.weights_in is place]
+        if not here:
+            continue
+        models = [model for _, model in here]
+        parked = sum(each.sleeper.is_parked for each in models)
+        notes = {"Weights": PLACE_LABELS[place], "Wake": wake_text(models), "Parked": f"{parked} of {len(models)}" if parked else ""}
+        card = _tier(TIER_LABELS[StorageTier.ASLEEP], here, named)
+        cards.append({**card, "notes": [(label, text) for label, text in notes.items() if text]})
+    return cards
+
+
+def _tier(label: str, models: Sequence[tuple[str, StoredModel]], named: int) -> dict[str, Json]:
     """Describe one storage tier, such as disk, for the console, and list up to `named` of its largest models.
 
     Each model is (name, bytes, share downloaded). The share is -1 unless the model is being downloaded.

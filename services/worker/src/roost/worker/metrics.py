@@ -17,6 +17,7 @@ from roost.worker.activity_metrics import ActivityMetrics
 from roost.worker.core.effects import Grant
 from roost.worker.kv_cache_metrics import KvCacheMetrics
 from roost.worker.requests.generation import CompletedEvent
+from roost.worker.sleep_metrics import SleepMetrics
 
 LOOKUP_RESULTS = {CacheResult.HIT: "hit", CacheResult.COLD_START: "miss", CacheResult.JOIN: "join"}
 
@@ -129,6 +130,7 @@ class WorkerMetrics:
         self._pool_models = gauge("pool_model_bytes", "Bytes that a resident model is counted for in a pool.", "pool", "model")
         self._placed: Collection[tuple[str, str]] = ()  # the label values of `_pool_models`
         self._tiers = TierMetrics(registry, self._labels)
+        self.sleep = SleepMetrics(registry)
         self.activity = ActivityMetrics(registry, self._labels)
         self.kv_cache = KvCacheMetrics(registry, self._labels)
         self._requests = counter("requests_total", "Finished attempts on this worker, by result.", "model", "result")
@@ -298,6 +300,7 @@ class WorkerMetrics:
         self._draining.set(state.is_draining)
         self._update_pools(state)
         self._tiers.update(state)
+        self.sleep.update(state.stored)
 
     def _update_pools(self, state: WorkerState) -> None:
         placed: Tally[tuple[str, str]] = Tally()

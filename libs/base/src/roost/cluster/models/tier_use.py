@@ -1,9 +1,9 @@
 """Group a worker's models by where their weights are (downloading, sleep mode, adapter, disk), for status output and metrics."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from roost.cluster.models.tiers import StorageTier, StoredModel
+from roost.cluster.models.tiers import StorageTier, StoredModel, WeightsPlace
 from roost.cluster.replica import ModelOrReplica
 
 # In display order. In a worker's stored models, only adapters are READY.
@@ -13,6 +13,7 @@ TIER_LABELS: Final = {
     StorageTier.READY: "adapter",
     StorageTier.DISK: "disk",
 }
+PLACE_LABELS: Final = {WeightsPlace.RAM: "in RAM", WeightsPlace.PAGE_CACHE: "in the page cache", WeightsPlace.DISK: "on disk"}
 
 
 class TierUse(NamedTuple):
@@ -43,3 +44,21 @@ def tier_uses(stored: Mapping[ModelOrReplica, StoredModel]) -> tuple[TierUse, ..
 def fetched_share(model: StoredModel) -> float | None:
     """Return the share of a model's download that has arrived, 0.0-1.0, or None if its size is unknown."""
     return min(1.0, model.done_bytes / model.size_bytes) if model.size_bytes else None
+
+
+def sleepers_by_place(stored: Mapping[ModelOrReplica, StoredModel]) -> dict[WeightsPlace, dict[ModelOrReplica, StoredModel]]:
+    """Group the sleepers by where their weights are, the fastest place first. Omits empty groups."""
+    grouped: dict[WeightsPlace, dict[ModelOrReplica, StoredModel]] = {place: {} for place in WeightsPlace}
+    for name, model in stored.items():
+        if model.tier is StorageTier.ASLEEP:
+            grouped[model.sleeper.weights_in][name] = model
+    return {place: models for place, models in grouped.items() if models}
+
+
+def wake_text(sleepers: Collection[StoredModel]) -> str:
+    """Format the range of the expected wake times, such as "0.8-1.7 s". Return "" if none is reported."""
+    times = [each.sleeper.wake_s for each in sleepers if each.sleeper.wake_s]
+    if not times:
+        return ""
+    least, most = f"{min(times):.1f}", f"{max(times):.1f}"
+    return f"{least} s" if least == most else f"{least}-{most} s"

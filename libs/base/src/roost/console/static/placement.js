@@ -86,12 +86,13 @@ export function drawTiers({ rows }) {
   syncChildren($("tiers"), labelledCards(shown), row);
 }
 
-function tierCard({ name, count, bytes, models }) {
+function tierCard({ name, count, bytes, models, notes = [] }) {
   const amount = (total, done) => (!total ? "" : done < 0 ? size(total) : `${share(done, 1)} of ${size(total)}`);
   const more = count - models.length;
   return make(
     "li", {},
     cardLine(make("b", {}, TIERS[name]), name === "disk" ? "" : amount(bytes, -1)), // models may share a file
+    ...notes.map(([label, text]) => cardLine(label, text, { class: "none" })),
     ...models.map(([label, model, total, done]) => cardLine(make("span", { class: "model", title: model }, label), amount(total, done))),
     ...(more ? [make("p", { class: "none" }, models.length ? `and ${more} more` : `${more} in all`)] : []),
   );
