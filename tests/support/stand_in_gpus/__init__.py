@@ -7,10 +7,11 @@
     gpus.lose("unknown error"), gpus.recover()               # as after a suspend
     gpus.holders(0), gpus.used(0), gpus.failures()           # the ledger, which Roost cannot influence
 
-Three parts use the cards, and each honours the vendor's device variable:
+Four parts use the cards, and each honours the vendor's device variable:
 - site/pynvml.py stands in for NVML.
 - devices.c adds the cards to the real llama.cpp of the xllamacpp package, in each process of the `llama-server` engine.
 - `Ledger.allocate` serves stand-in servers.
+- checkpoints.py stands in for the driver's checkpoints of those servers.
 """
 
 import importlib.util
@@ -43,7 +44,8 @@ class StandInGpus(Ledger):
             for instance, total in enumerate(size) if isinstance(size, list) else [(None, size)]:
                 uuid = gpu_uuid(gpu) if instance is None else f"MIG-{gpu:04x}{instance:04x}-1111-2222-3333-444444444444"
                 cards.append({"gpu": gpu, "gpu_uuid": gpu_uuid(gpu), "instance": instance, "uuid": uuid, "total": total})
-        (folder / "held").mkdir(parents=True)
+        for name in ("held", "parked", "locked"):
+            (folder / name).mkdir(parents=True)
         library = str(folder / "devices.so") if llama_cpp else ""
         if library:
             Path(library).write_bytes(_compiled_devices())
@@ -103,6 +105,26 @@ class StandInGpus(Ledger):
 
     def recover(self):
         (self.folder / "loss.json").unlink()
+
+    def set_driver(self, cuda_version):
+        """Choose the driver, before `install`: 12080 (the default) can checkpoint, 13000 can also move, and older ones neither."""
+        self.settings["cuda_version"] = cuda_version
+        (self.folder / "settings.json").write_text(json.dumps(self.settings))
+        return self
+
+    def checkpoint_fault(self, step, fault):
+        """Make cuCheckpointProcess`step` return an error code, "hang" or "crash". With "stay", Restore ignores its pairs. "" ends it."""
+        (self.folder / f"checkpoint_fault.{step}").write_text(str(fault))
+
+    def checkpoint_calls(self):
+        """Return (the caller's process id, step, the target's process id) for each call of the checkpoint functions."""
+        file = self.folder / "checkpoint_calls"
+        lines = file.read_text().splitlines() if file.exists() else []
+        return [(int(caller), step, int(target)) for caller, step, target in map(str.split, lines)]
+
+    def parked(self):
+        """Return the ids of the living processes that are checkpointed."""
+        return {int(file.stem) for file in (self.folder / "parked").iterdir() if self.is_held(file)}
 
     def failures(self):
         """Return the card of each allocation that has failed for lack of memory."""

@@ -7,6 +7,7 @@ however it ends. An allocation locks settings.json.
 import fcntl
 import json
 import os
+import time
 from pathlib import Path
 
 FOLDER_VARIABLE = "GPU_STAND_IN_FOLDER"  # Roost passes GPU_* on to model processes
@@ -73,16 +74,26 @@ class Ledger:
             seen.append(named[0])
         return seen
 
+    def _actual(self, card):
+        """Return where this process's memory for `card` is, since a restore may have moved it."""
+        if card not in self._mine or (self.folder / "held" / f"{os.getpid()}.{card}").exists():
+            return card
+        return next((int(file.suffix[1:]) for file in (self.folder / "held").glob(f"{os.getpid()}.*")), card)
+
     def allocate(self, card, size_bytes):
         """Take memory for this process, and its context the first time. Raises MemoryError with CUDA's words."""
+        while self._mine and (self.folder / "locked" / str(os.getpid())).exists():  # as a CUDA call waits; see checkpoints.py
+            time.sleep(0.01)
         with (self.folder / "settings.json").open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             size_bytes += 0 if card in self._mine else self.settings["context_bytes"]
-            if self.used(card) + size_bytes > self.cards[card]["total"]:
+            actual = self._actual(card)
+            if self.used(actual) + size_bytes > self.cards[actual]["total"]:
                 with (self.folder / "failures").open("a") as failures:
-                    failures.write(f"{card}\n")
+                    failures.write(f"{actual}\n")
                 raise MemoryError(f"CUDA out of memory. Tried to allocate {size_bytes / 2**20:.2f} MiB")
             if card not in self._mine:
+                os.open(self.folder / "nvidia-uvm", os.O_RDONLY | os.O_CREAT)  # CUDA keeps this device open
                 self._mine[card] = os.open(self.folder / "held" / f"{os.getpid()}.{card}", os.O_WRONLY | os.O_CREAT), 0
                 fcntl.flock(self._mine[card][0], fcntl.LOCK_EX)
             file, held = self._mine[card]

@@ -111,6 +111,10 @@ def nvmlDeviceGetComputeRunningProcesses(handle):
     return [SimpleNamespace(pid=pid + offset, usedGpuMemory=size) for card in cards for pid, size in _gpus.holders(card).items()]
 
 
+def nvmlSystemGetDriverVersion():
+    return f"stand-in for CUDA {nvmlSystemGetCudaDriverVersion()}"
+
+
 def nvmlSystemGetCudaDriverVersion():
     return _gpus.settings.get("cuda_version", 12080)
 

@@ -47,3 +47,8 @@ if any(word.endswith("cuda_child.py") for word in sys.orig_argv):
     MESSAGE = ((ledger.loss and ledger.loss["cuda"]) or "no CUDA-capable device is detected").encode()
     if ledger.settings["vendor"] == "CUDA":
         ctypes.CDLL = lambda _: driver
+
+if any(word.endswith("checkpoint_child.py") for word in sys.orig_argv):
+    ledger = runpy.run_path(str(Path(__file__).parent.parent / "ledger.py"))["Ledger"]()
+    checkpoints = runpy.run_path(str(Path(__file__).parent.parent / "checkpoints.py"))["StandInCheckpoints"](ledger)
+    ctypes.CDLL = lambda _: checkpoints

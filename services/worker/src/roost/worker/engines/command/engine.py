@@ -36,6 +36,8 @@ from roost.worker.engines.command.crash_backoff import CrashBackoff
 from roost.worker.engines.command.freeze_check import FreezeCheck
 from roost.worker.engines.command.launch import environment_of, max_adapters, placeholder_values, with_chat_template
 from roost.worker.engines.command.model import MEASURE_S, CommandModel, StartedServer
+from roost.worker.engines.command.parking.calls import CheckpointCalls
+from roost.worker.engines.command.parking.server_parking import ParkingSupport, ServerParking, parking_support
 from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
@@ -113,6 +115,8 @@ class CommandEngine:
         self.starter = ServerStarter(context)
         self._context = context
         self._backoff = CrashBackoff()
+        self._checkpoints = CheckpointCalls(context.environment)
+        self._failed_parking: dict[str, str] = {}
         self._models: set[CommandModel] = set()
 
     def expected_load_s(self, spec: ModelSpec) -> float:
@@ -174,6 +178,7 @@ class CommandEngine:
                 header, slots_fingerprint = (None, "") if folder is None else await self._slot_facts(spec, file)
                 if header is not None:
                     line = with_chat_template(spec, line, hooked_file_template(header), self._context)
+                support = await asyncio.to_thread(parking_support, spec, environment_of(spec, line, self._context))
                 ready, listed = await self._start(ServerStartRequest(spec, line, client, server, port_lock, address.launcher(spec)))
             except BaseException:
                 await client.aclose()
@@ -190,7 +195,14 @@ class CommandEngine:
             batch_s = partial(_batch_s, spec, slots) if is_llama_cpp else None
             freeze_check = FreezeCheck(server, client, watch, batch_s)
             started = StartedServer(
-                ready.process, address, port_lock.pop_all(), freeze_check, sleep_calls, slots=slots, spare_use=ready.spare_use
+                ready.process,
+                address,
+                port_lock.pop_all(),
+                freeze_check,
+                self._parking(spec, ready, support),
+                sleep_calls,
+                slots=slots,
+                spare_use=ready.spare_use,
             )
         self._context.on_context(spec, listed.context_tokens)
         self._context.on_cache_kept(spec, bool(ready.cache_scope))
@@ -216,6 +228,13 @@ class CommandEngine:
         model = CommandModel(spec, upstream, started, partial(self._context.on_memory, spec), on_end)
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
+
+    def _parking(self, spec: ModelSpec, ready: ReadyServer, support: ParkingSupport) -> ServerParking:
+        if VllmSpeedup.LMCACHE in ready.speedups:
+            support = ParkingSupport("it shares GPU memory with LMCache")
+        elif why := self._failed_parking.get(spec.name):
+            support = ParkingSupport(why)
+        return ServerParking(spec, ready.process, self._checkpoints, support, lambda _, why: self._failed_parking.update({spec.name: why}))
 
     def _slot_folder(self, spec: ModelSpec, template: CommandLine, held: ExitStack) -> SlotFolder | None:
         """Create the folder for `{slot_folder}`, if the command has it. `held` removes it. Raises ModelLoadFailed."""
@@ -285,6 +304,7 @@ class CommandEngine:
         models, self._models = self._models, set()
         results = await asyncio.gather(*(model.close() for model in models), return_exceptions=True)
         await self.starter.close()
+        await self._checkpoints.close()
         for result in results:
             if result is not None and not isinstance(result, UnloadFailed):
                 raise result

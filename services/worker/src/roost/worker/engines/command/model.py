@@ -14,6 +14,7 @@ from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, Serves
 from roost.worker.engines.command.adapter_calls import AdapterCalls
 from roost.worker.engines.command.address import ServerAddress
 from roost.worker.engines.command.freeze_check import FreezeCheck
+from roost.worker.engines.command.parking.server_parking import ServerParking
 from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.context import RUN_ENDED, MemoryUse
@@ -37,6 +38,7 @@ class StartedServer:
     address: ServerAddress
     port_lock: ExitStack
     freeze_check: FreezeCheck
+    parking: ServerParking
     sleep_calls: SleepCalls | None = None  # None without sleep mode
     adapter_calls: AdapterCalls | None = None  # None unless it was started with LoRA enabled
     slots: ServerSlots | None = None  # None unless the worker chooses its slots
@@ -109,6 +111,25 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
         self._is_asleep = False
 
     @property
+    def parking(self) -> ServerParking:
+        return self._server.parking
+
+    @property
+    def can_park(self) -> bool:
+        return self.can_sleep and not self.parking.why_not
+
+    @property
+    def can_move(self) -> bool:
+        return self.can_park and self.parking.can_move
+
+    async def park(self) -> SleepUse:
+        await self.parking.park()
+        return await self.sleep_use()
+
+    async def unpark(self, device: str) -> None:
+        await self.parking.unpark(device)
+
+    @property
     def loaded_adapters(self) -> Mapping[str, AdapterFile]:
         return NO_ADAPTERS if self._server.adapter_calls is None else self._server.adapter_calls.loaded
 
@@ -175,6 +196,7 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
 
     async def _stop(self) -> None:
         await self._upstream.close()
+        self.parking.kill_locked()
         if not await self._process.stop():
             raise UnloadFailed("a process of its server cannot be killed", is_usable=False)
         if not self._has_ended:

@@ -133,7 +133,7 @@ class ServerProcess:
     def measure(self) -> ProcessUse:
         """Return the memory and CPU time of the supervisor and its descendants. Blocks."""
         memory_bytes, cpu_s, disk_bytes, has_stopped = 0, 0.0, 0, False
-        for process in self._tree():
+        for process in self.tree():
             with suppress(psutil.Error):
                 cpu_s += sum(process.cpu_times()[:2])
                 memory_bytes += _memory_of(process)
@@ -146,7 +146,7 @@ class ServerProcess:
     def partial_downloads(self) -> dict[str, int]:
         """Return the bytes so far of each file that the server is downloading, by path. Blocks."""
         sizes: dict[str, int] = {}
-        for process in self._tree():
+        for process in self.tree():
             with suppress(psutil.Error, OSError):
                 sizes |= {
                     file.path: Path(file.path).stat().st_size for file in process.open_files() if file.path.endswith(_PARTIAL_SUFFIXES)
@@ -155,7 +155,7 @@ class ServerProcess:
 
     def listens_on(self, address: ServerAddress) -> bool:
         """Return whether a process in the server's process tree listens on `address`. False for one in a container. Blocks."""
-        for process in self._tree():
+        for process in self.tree():
             with suppress(psutil.Error):
                 if address.socket_path:
                     if any(str(each.laddr) == address.socket_path for each in process.net_connections("unix")):
@@ -164,7 +164,8 @@ class ServerProcess:
                     return True
         return False
 
-    def _tree(self) -> list[psutil.Process]:
+    def tree(self) -> list[psutil.Process]:
+        """Return the supervisor and its descendants. Blocks."""
         with suppress(psutil.Error):
             if self._supervisor.returncode is None:
                 supervisor = psutil.Process(self._supervisor.pid)

@@ -1,0 +1,1 @@
+"""NVIDIA's process checkpoints, which move a process's GPU memory to RAM and back."""
