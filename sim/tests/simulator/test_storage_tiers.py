@@ -1,5 +1,7 @@
 """Simulated storage tiers: what a cold start costs from each tier, and what schedulers gain by knowing the tiers."""
 
+import random
+
 import pytest
 
 from roost.sim import Ask, Simulation, Storage, equal_models, exponential, kill_worker, poisson, restart_worker, zipf
@@ -85,3 +87,17 @@ def test_every_request_is_served_while_a_worker_restarts(plane):
 def test_invalid_storage_is_rejected(storage, settings):
     with pytest.raises(ValueError, match="storage"):
         simulation(storage, trace=in_turn(0), **settings)
+
+
+@pytest.mark.parametrize("plane", [{"plane": "central"}, {"plane": "gossip", "gossip_model": "drawn"}], ids=["central", "gossip"])
+@pytest.mark.parametrize(("workers", "gpus", "gap_s"), [(3, 1, 0.7), (2, 2, 1.5)])
+def test_a_model_that_sleeps_or_is_going_to_is_not_started_on_another_worker(plane, workers, gpus, gap_s):
+    rng, models = random.Random(1), 8
+    trace = in_turn(*range(models), gap_s=70.0)
+    at = 70.0 * models
+    for _ in range(200):
+        at += rng.expovariate(1 / gap_s)
+        trace.append(Ask(at, rng.randrange(models), 10, 10))
+    storage = Storage(sleepers=30, sleep_s=0.1, wake_s=0.9, asleep_host_share=0.25, asleep_gpu_bytes=0)
+    run = simulation(storage, models=models, workers=workers, gpus=gpus, load=50.0, trace=trace, seed=1, **plane).run()
+    assert run.totals["loads"] - run.totals["wakes"] == models

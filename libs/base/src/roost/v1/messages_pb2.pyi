@@ -115,6 +115,8 @@ class _StoredTierEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StoredTier
     """The worker has the files of a model that must be downloaded or built."""
     STORED_TIER_FETCHING: _StoredTier.ValueType  # 4
     """The files are being downloaded, copied or converted. The model holds no memory yet."""
+    STORED_TIER_GOING_TO_SLEEP: _StoredTier.ValueType  # 5
+    """The model was evicted, and will sleep once its requests have ended. Its sizes are 0, and its wake time includes that wait."""
 
 class StoredTier(_StoredTier, metaclass=_StoredTierEnumTypeWrapper):
     """Where a worker keeps the weights of a model that is not resident, or of an adapter."""
@@ -129,6 +131,8 @@ STORED_TIER_DISK: StoredTier.ValueType  # 3
 """The worker has the files of a model that must be downloaded or built."""
 STORED_TIER_FETCHING: StoredTier.ValueType  # 4
 """The files are being downloaded, copied or converted. The model holds no memory yet."""
+STORED_TIER_GOING_TO_SLEEP: StoredTier.ValueType  # 5
+"""The model was evicted, and will sleep once its requests have ended. Its sizes are 0, and its wake time includes that wait."""
 Global___StoredTier: _TypeAlias = StoredTier  # noqa: Y015
 
 class _WeightsPlace:

@@ -53,6 +53,7 @@ from roost.v1.messages_pb2 import PromptCacheUse as PromptCacheUse
 from roost.v1.messages_pb2 import STORED_TIER_ASLEEP as STORED_TIER_ASLEEP
 from roost.v1.messages_pb2 import STORED_TIER_DISK as STORED_TIER_DISK
 from roost.v1.messages_pb2 import STORED_TIER_FETCHING as STORED_TIER_FETCHING
+from roost.v1.messages_pb2 import STORED_TIER_GOING_TO_SLEEP as STORED_TIER_GOING_TO_SLEEP
 from roost.v1.messages_pb2 import STORED_TIER_READY as STORED_TIER_READY
 from roost.v1.messages_pb2 import STORED_TIER_UNSPECIFIED as STORED_TIER_UNSPECIFIED
 from roost.v1.messages_pb2 import ScheduleRequest as ScheduleRequest

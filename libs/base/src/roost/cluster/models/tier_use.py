@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from roost.cluster.models.tiers import StorageTier, StoredModel, WeightsPlace
 from roost.cluster.replica import ModelOrReplica
 
-# In display order. In a worker's stored models, only adapters are READY.
+# In display order. In a worker's stored models, only adapters are READY. The moment of going to sleep is not shown.
 TIER_LABELS: Final = {
     StorageTier.FETCHING: "fetching",
     StorageTier.ASLEEP: "asleep",

@@ -20,6 +20,7 @@ class StorageTier(enum.Enum):
 
     READY = "ready"  # in memory and serving
     ASLEEP = "asleep"  # its process is alive, and its weights have left the GPU
+    GOING_TO_SLEEP = "going_to_sleep"  # evicted, and finishing its requests or freeing its memory
     DISK = "disk"
     FETCHING = "fetching"  # being downloaded, copied or converted
     PEER = "peer"  # on another worker's disk
@@ -57,6 +58,7 @@ class StoredModel(NamedTuple):
     """A worker's record of a model that it has in sleep mode, on disk, downloading, or loaded as a LoRA adapter.
 
     - ASLEEP: `size_bytes` and `footprint` are the memory that the sleeping process keeps, and `sleeper` has the rest.
+    - GOING_TO_SLEEP: only the GPUs in `footprint` and the wake time count. Schedulers price it as a sleeper.
     - DISK: the model's files, `size_bytes` in total, have been downloaded.
     - FETCHING: `done_bytes` of `size_bytes` (0: unknown) have arrived. The model holds no memory yet, although it is reported as loading.
     - READY: an adapter that is loaded into its base model.

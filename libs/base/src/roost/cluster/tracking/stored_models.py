@@ -60,7 +60,12 @@ class StorageIndex:
         self.asleep = WorkersByModel()
         self.on_disk = WorkersByModel()
         self.loaded_adapters = WorkersByModel()
-        self._by_tier = {StorageTier.ASLEEP: self.asleep, StorageTier.DISK: self.on_disk, StorageTier.READY: self.loaded_adapters}
+        self._by_tier = {
+            StorageTier.ASLEEP: self.asleep,
+            StorageTier.GOING_TO_SLEEP: self.asleep,
+            StorageTier.DISK: self.on_disk,
+            StorageTier.READY: self.loaded_adapters,
+        }
         self._rates: dict[str, FetchRates] = {}  # only of workers that have measured one
         self._mean_rates: FetchRates | None = None  # computed lazily
 
@@ -142,7 +147,7 @@ def tier_on(state: WorkerState, model: str, known: CatalogueModel | None, *, is_
     if status is not None and status.is_ready:
         return StorageTier.READY
     if stored is not None:
-        return stored.tier
+        return StorageTier.ASLEEP if stored.tier is StorageTier.GOING_TO_SLEEP else stored.tier
     if status is not None or known is None or not known.download_bytes:
         return StorageTier.DISK
     return StorageTier.PEER if is_on_peer else StorageTier.HUB

@@ -23,6 +23,7 @@ from roost.v1 import messages_pb2
 TIERS: Final[Mapping[StorageTier, messages_pb2.StoredTier.ValueType]] = {
     StorageTier.READY: messages_pb2.STORED_TIER_READY,
     StorageTier.ASLEEP: messages_pb2.STORED_TIER_ASLEEP,
+    StorageTier.GOING_TO_SLEEP: messages_pb2.STORED_TIER_GOING_TO_SLEEP,
     StorageTier.DISK: messages_pb2.STORED_TIER_DISK,
     StorageTier.FETCHING: messages_pb2.STORED_TIER_FETCHING,
 }

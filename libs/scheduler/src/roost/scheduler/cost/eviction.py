@@ -331,7 +331,7 @@ class EvictionCosts:
     def resident_until(self, candidate: Candidate, model: str) -> float:
         """Return the time until which a newly loaded model is protected from eviction, so that it can serve its queue; -inf if unknown."""
         since = candidate.ready_since.get(model)
-        return -math.inf if since is None else since + self._tuning.residency_loads * self.estimates.loads.disk_load_s(candidate, model)
+        return -math.inf if since is None else since + self._tuning.residency_loads * self.estimates.loads.return_s(candidate, model)
 
     def _residents(self, candidate: Candidate) -> Residents:
         residents = candidate.residents
@@ -366,7 +366,7 @@ class EvictionCosts:
         is_starting = not (status.is_ready or status.gives_way)
         evictable_in_s = 0.0
         if is_starting:
-            evictable_in_s = status.ready_in_s + self._tuning.residency_loads * self.estimates.loads.disk_load_s(record, model)
+            evictable_in_s = status.ready_in_s + self._tuning.residency_loads * self.estimates.loads.return_s(record, model)
         elif status.is_ready and model in self.demand.queued_by_model:
             evictable_in_s = max(0.0, self.resident_until(record, model) - self.now)
         if has_requests:

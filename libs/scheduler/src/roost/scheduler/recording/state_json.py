@@ -69,7 +69,13 @@ GPU_SOURCE: Final = EnumCodec({"unknown": GpuSource.UNKNOWN, "nvml": GpuSource.N
 LIVENESS: Final = EnumCodec({"live": Liveness.LIVE, "suspect": Liveness.SUSPECT, "dead": Liveness.DEAD})
 PHASE: Final = EnumCodec({"loading": ModelPhase.LOADING, "ready": ModelPhase.READY})
 TIER: Final = EnumCodec(
-    {"ready": StorageTier.READY, "asleep": StorageTier.ASLEEP, "disk": StorageTier.DISK, "fetching": StorageTier.FETCHING}
+    {
+        "ready": StorageTier.READY,
+        "asleep": StorageTier.ASLEEP,
+        "going_to_sleep": StorageTier.GOING_TO_SLEEP,
+        "disk": StorageTier.DISK,
+        "fetching": StorageTier.FETCHING,
+    }
 )
 WEIGHTS_PLACE: Final = EnumCodec({"ram": WeightsPlace.RAM, "page_cache": WeightsPlace.PAGE_CACHE, "disk": WeightsPlace.DISK})
 

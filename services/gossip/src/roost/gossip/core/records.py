@@ -62,7 +62,13 @@ BACKGROUND_STEP: Final = 1.9  # republish a count of background requests or agen
 MAX_RATE_PER_S: Final = 1e6  # far more than a sidecar can serve
 PROGRESS_STEP: Final = 0.1  # republish a fetch when it has advanced by this share of its size
 # Sleeping models hold memory. An unlisted adapter misleads schedulers least, because it loads quickly.
-_STORED_ORDER: Final = {StorageTier.ASLEEP: 0, StorageTier.FETCHING: 1, StorageTier.DISK: 2, StorageTier.READY: 3}
+_STORED_ORDER: Final = {
+    StorageTier.ASLEEP: 0,
+    StorageTier.GOING_TO_SLEEP: 0,
+    StorageTier.FETCHING: 1,
+    StorageTier.DISK: 2,
+    StorageTier.READY: 3,
+}
 
 
 @dataclass(frozen=True, slots=True)

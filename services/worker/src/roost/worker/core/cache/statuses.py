@@ -6,8 +6,9 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
+from roost.cluster.memory.pools import Footprint
 from roost.cluster.models.replicas import merged
-from roost.cluster.models.tiers import StorageTier, StoredModel
+from roost.cluster.models.tiers import Sleeper, StorageTier, StoredModel
 from roost.cluster.replica import Replica
 from roost.cluster.tracking.table_versions import ChangeLog, edited
 from roost.cluster.work import ModelWork
@@ -151,9 +152,9 @@ class Statuses:
     def _update_model(self, replica: Replica) -> bool:
         """Refresh the status that the worker reports to schedulers for one model. Return whether the model accepts new requests."""
         residency = self._cache.get(replica)
-        if residency is not None and residency.stage is _ASLEEP:
+        if residency is not None and residency.asleep is not None and (stored := self._as_sleeper(residency)) is not None:
             self._asleep.add(replica)
-            self._tiers.set_in_memory(replica.key, StoredModel(StorageTier.ASLEEP, residency.size_bytes, 0, residency.footprint))
+            self._tiers.set_in_memory(replica.key, stored)
         elif replica in self._asleep:
             self._asleep.remove(replica)
             self._tiers.set_in_memory(replica.key, None)
@@ -166,6 +167,24 @@ class Statuses:
         else:
             self._in_transition.pop(replica, None)
         return False
+
+    def _as_sleeper(self, residency: Residency) -> StoredModel | None:
+        """Describe a server that sleeps or is about to, or return None.
+
+        An evicted model has no status. Without this record, its next request would start it afresh on another worker.
+        """
+        expected = self._expected
+        if residency.stage is _ASLEEP:
+            sleeper = Sleeper(wake_s=expected.start_s(residency))
+            return StoredModel(StorageTier.ASLEEP, residency.size_bytes, 0, residency.footprint, sleeper)
+        is_closing = residency.stage is Stage.CLOSING and residency.awake is not None
+        if not (is_closing or residency.is_draining):
+            return None
+        wake_s = expected.reload_s(residency.model, residency)
+        if residency.is_draining:
+            wake_s += expected.service_s(residency.model)
+        gpus = Footprint(len(residency.cards), 0, 0, residency.cards) if residency.cards else None
+        return StoredModel(StorageTier.GOING_TO_SLEEP, footprint=gpus, sleeper=Sleeper(wake_s=wake_s))
 
     def _loading_statuses(self, now: float) -> Iterator[ModelStatus]:
         """Yield the statuses of loading models, then of those waiting for memory, each with its estimated time until ready."""
