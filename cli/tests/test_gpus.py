@@ -18,6 +18,7 @@ from roost.cli.doctor.findings import FindingSeverity
 from roost.cli.doctor.gpu_findings import TrialLoad, check_load, check_spare
 from roost.cli.local.gpus import assign_gpus, divide_gpus
 from roost.cli.local.process_specs import WorkerGpus
+from roost.worker.engines.command.parking.gpus import driver_of, may_move
 from roost.worker.gpu.check_model import write_check_model
 from roost.worker.gpu.compute_check import CpuCannotCompare, GpuMiscomputes, compare_with_cpu
 
@@ -106,6 +107,30 @@ def test_the_gpu_check_compares_a_plain_vllm_with_one_from_a_spare(roost_on, tmp
     assert code == 0, view
     assert [(load["is_from_spare"], load["text"]) for load in view["loads"]] == [(each, "the same") for each in (False, False, can_fork)]
     assert can_fork or any("spare" in finding["what"] for finding in view["findings"])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the driver checkpoints only on Linux")
+@pytest.mark.parametrize(
+    ("fault", "park", "move"), [(("Restore", ""), "on", "on"), (("Restore", "stay"), "on", "failed"), (("Lock", 999), "failed", "untested")]
+)
+def test_the_gpu_check_times_each_kind_of_wake_and_allows_moves_only_after_one_has_passed(
+    roost_on, tmp_path, monkeypatch, fault, park, move
+):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    gpus = StandInGpus(tmp_path / "gpus", [400 * MB, 400 * MB, 300 * MB], llama_cpp=False).set_driver(13000).install(monkeypatch)
+    gpus.checkpoint_fault(*fault)
+    vllm = StandInVllm(tmp_path / "vllm")
+    (tmp_path / "models.toml").write_text(
+        vllm.entry("a", 'options.sleep = true\noptions.env.VLLM_STAND_IN_TEXT = "the same"', size="320MB")
+    )
+    code, view = roost_on(gpus, "doctor", "--gpu", "--models", tmp_path / "models.toml", ROOST_WORKER_VLLM_SPARE="false")
+    assert code == 0, view
+    assert {each["step"]: each["state"] for each in view["wakes"]} == {"ram": "on", "disk": "off", "park": park, "move": move}
+    assert all(each["wake_s"] > 0 for each in view["wakes"] if each["state"] == "on")
+    assert len(vllm.pids("serve")) == 2
+    assert [may_move(driver_of(device)) for device in "012"] == [move == "on", move == "on", False]
+    assert (gpus.used(0), gpus.used(1), gpus.parked()) == (0, 0, set())
 
 
 @pytest.mark.slow

@@ -1,8 +1,9 @@
 """Evaluate the measurements of `roost doctor --gpu`. No IO."""
 
+import enum
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from roost.cli.doctor.findings import Finding, FindingSeverity, broken, warning
 from roost.cluster.sizes import format_size
@@ -56,6 +57,30 @@ class TrialLoad:
         return max(self.noise_bytes, TOLERANCE * self.measured_bytes)
 
 
+class SleepStep(enum.Enum):
+    """A kind of wake."""
+
+    RAM = "wake from RAM"
+    DISK = "wake from disk"
+    PARK = "wake when parked"
+    MOVE = "wake on another GPU"
+
+
+@dataclass(frozen=True, slots=True)
+class TrialStep:
+    """The result of one kind of wake. `sleep_s` includes the parking, and `wake_s` the restore. `why` explains any state but "on"."""
+
+    step: SleepStep
+    state: Literal["on", "off", "failed", "untested"]
+    sleep_s: float = 0.0
+    wake_s: float = 0.0
+    why: str = ""
+
+    def __str__(self) -> str:
+        detail = self.why or f"sleep {self.sleep_s:.2f} s, wake {self.wake_s:.2f} s, the same text"
+        return f"{self.step.value}: {self.state}; {detail}"
+
+
 @dataclass(slots=True)
 class GpuTrial:
     """What `roost doctor --gpu` has found so far."""
@@ -64,6 +89,7 @@ class GpuTrial:
     gpus: list[LocalGpu]
     findings: list[Finding]
     loads: list[TrialLoad] = field(default_factory=list)
+    steps: list[TrialStep] = field(default_factory=list)  # empty unless its server can sleep
     compared_tokens: int = 0  # of the model's, that the CPU agrees with
 
     @property
@@ -86,6 +112,7 @@ def bug_report(trial: GpuTrial, machine: Sequence[str]) -> list[str]:
         sizes = (format_size(each) for each in (load.estimated_bytes, load.counted_bytes, load.measured_bytes, load.left_bytes))
         memory = "; estimated {}, counted {}, measured {}, not freed {}".format(*sizes) if load.gpus else ""
         lines.append(f"load: {load.load_s:.1f} s, {load.tokens} tokens{memory}")
+    lines += map(str, trial.steps)
     if trial.compared_tokens:
         lines.append(f"the CPU agrees with all {trial.compared_tokens} tokens")
     return [*lines, *(f"{each.severity.value}: {each.problem}" for each in trial.findings), trial.verdict]

@@ -1,6 +1,6 @@
 """`roost doctor --gpu`: run a worker in this process, load a model twice, and measure the GPUs around each step. Needs the worker extra.
 
-A vLLM model is then loaded once more, from a spare process.
+A vLLM model is then loaded once more, from a spare process. If a server can sleep, its last load also times each kind of wake.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ import tomlkit
 from roost.cli.doctor.findings import Finding, FindingSeverity, broken, warning
 from roost.cli.doctor.gpu_findings import NO_SPARE_FIX, GpuTrial, TrialLoad, check_load, check_spare
 from roost.cli.doctor.gpu_probes import INSTALL_FIX, local_gpus, unreadable
+from roost.cli.doctor.sleep_trial import SleepTrial
 from roost.cluster.catalogue import default_catalogue_text
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
@@ -35,6 +37,7 @@ from roost.infra.telemetry.logs import configure
 from roost.relay.routes import COMPLETIONS, LLAMA_COMPLETION, HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.app import RunningWorker, worker
+from roost.worker.engines.command.model import CommandModel
 from roost.worker.engines.command.starter import is_own_vllm
 from roost.worker.engines.interface import MayUseSpare
 from roost.worker.execution.runtime import Runtime
@@ -78,11 +81,12 @@ async def run_trial(models: Path | None, model: str, report: ReportProgress) -> 
                         report("checking that llama.cpp computes on the GPU")
                         await check_build(found, os.environ)
                     path = await _download(settings, spec, report)
+                    tries_spare = settings.vllm_spare and is_own_vllm(spec)
                     async with worker(settings.model_copy(update={"vllm_spare": False})) as running:
-                        await _load_twice(trial, running.runtime, found.reader, report)
+                        await _load_twice(trial, running.runtime, found.reader, report, is_last=not tries_spare)
                     if trial.has_passed and path is not None:
                         await _compare(trial, spec, path, report)
-                    if trial.has_passed and settings.vllm_spare and is_own_vllm(spec):
+                    if trial.has_passed and tries_spare:
                         async with worker(settings) as running:
                             await _load_from_spare(trial, running, found.reader, report)
                 except GpuUnreadable as error:
@@ -161,10 +165,10 @@ async def _compare(trial: GpuTrial, spec: ModelSpec, path: Path, report: ReportP
             trial.compared_tokens = len(ids)
 
 
-async def _load_twice(trial: GpuTrial, runtime: Runtime, reader: GpuReader | None, report: ReportProgress) -> None:
+async def _load_twice(trial: GpuTrial, runtime: Runtime, reader: GpuReader | None, report: ReportProgress, *, is_last: bool) -> None:
     for step in ("loading", "reloading"):
         report(f"{step} {trial.model}")
-        load = await _try_load(trial.model, runtime, reader, report)
+        load = await _try_load(trial, runtime, reader, report, tries_sleep=is_last and step == "reloading")
         trial.loads.append(load)
         if reader is not None and not load.gpus:
             fix = "free GPU memory, and check its `n_gpu_layers` and ROOST_WORKER_GPU_SHARE"
@@ -182,9 +186,11 @@ async def _load_from_spare(trial: GpuTrial, running: RunningWorker, reader: GpuR
         trial.findings.append(
             warning(f"{model} gets no spare: {why}", "it starts plainly, which only takes longer; see docs/models/vllm.md")
         )
+        report(f"loading {model} to time its sleep")
+        trial.loads.append(await _try_load(trial, running.runtime, reader, report, tries_sleep=True))
         return
     report(f"loading {model} from the spare")
-    trial.loads.append(load := await _try_load(model, running.runtime, reader, report))
+    trial.loads.append(load := await _try_load(trial, running.runtime, reader, report, tries_sleep=True))
     if not load.is_from_spare:
         trial.findings.append(warning(f"{model} failed to start from a spare, and was started plainly", NO_SPARE_FIX))
         return
@@ -215,8 +221,14 @@ async def _generate(model: str, runtime: Runtime) -> tuple[list[str], tuple[int,
     return [choice["text"] for part in parts for choice in part.get("choices", ()) if choice.get("text")], ()
 
 
-async def _try_load(model: str, runtime: Runtime, reader: GpuReader | None, report: ReportProgress) -> TrialLoad:
+async def _text(model: str, runtime: Runtime) -> str:
+    texts, _ = await _generate(model, runtime)
+    return "".join(texts)
+
+
+async def _try_load(trial: GpuTrial, runtime: Runtime, reader: GpuReader | None, report: ReportProgress, *, tries_sleep: bool) -> TrialLoad:
     """Load a model, generate text and unload the model, reading the GPU driver's memory use after each step."""
+    model = trial.model
     before, estimate = await _used(reader), runtime.core.catalogue.get(model).footprint
     load_s = (await runtime.load(model, is_pinned=True)).elapsed_s  # pinned, or `idle_unload_s` could end it early
     texts, ids = await _generate(model, runtime)
@@ -246,6 +258,8 @@ async def _try_load(model: str, runtime: Runtime, reader: GpuReader | None, repo
             break
     sizes = f"estimated {format_size(load.estimated_bytes)}, counted {format_size(counted)}, measured {format_size(measured)}"
     report(f"  {', '.join(load.gpus)}: {sizes}")
+    if tries_sleep and isinstance(server, CommandModel) and server.can_sleep:
+        await SleepTrial(trial, server, reader, partial(_text, model, runtime), report).run(load)
     runtime.unpin(model)
     await runtime.unload(model, when_free=True)
     left = _increase(before, await _used(reader))

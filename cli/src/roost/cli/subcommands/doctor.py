@@ -77,8 +77,9 @@ def doctor(
     the database, gossip keys, and the servers' tokens and tenants files. Lists this machine's GPUs, and warns if llama.cpp cannot use them.
 
     --gpu needs no cluster. It loads a model twice, compares the GPU memory that Roost counts with what the driver measures, and checks that
-    unloading frees it. It compares a GGUF model's tokens with the CPU's, and a vLLM model's plain start with one from a spare process. It
-    ends with lines for a bug report. The default model is a 270 MB download. Exits with 1 if there is no GPU.
+    unloading frees it. It compares a GGUF model's tokens with the CPU's, and a vLLM model's plain start with one from a spare process. If
+    the server can sleep, it times each kind of wake; a passed move to another GPU lets this user's workers move parked servers. It ends
+    with lines for a bug report. The default model is a 270 MB download. Exits with 1 if there is no GPU.
 
     --prometheus checks that all workers are scraped, that versions match, and which alerts fire. --grafana checks that the dashboards' data
     source has the workers' metrics. If Grafana needs a login, set GRAFANA_SERVICE_ACCOUNT_TOKEN.
@@ -127,6 +128,7 @@ async def _check_gpus(models: Path | None, model: str, *, as_json: bool) -> Exit
         "compared_tokens": trial.compared_tokens,
         "gpus": [each._asdict() for each in trial.gpus],
         "loads": [{**asdict(load), "gpus": list(load.gpus), "token_ids": list(load.token_ids)} for load in trial.loads],
+        "wakes": [{**asdict(each), "step": each.step.name.lower()} for each in trial.steps],
     }
     code = _report(trial.findings, view if as_json else None)
     if not as_json:
