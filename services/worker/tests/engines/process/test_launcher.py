@@ -11,6 +11,7 @@ import pytest
 from roost.cluster.model_spec import GpuSetup
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.worker.engines.process.launcher import ChildLauncher
+from roost.worker.engines.process.step_timer import StepTimer
 
 MODULE = "roost.worker.engines.llama_server.child"
 SPEC = builtin_catalogue().get("smollm2-135m")
@@ -36,7 +37,7 @@ async def test_a_worker_that_never_unloads_has_no_spare(launcher):
 
 async def test_a_load_takes_the_spare_once(launcher):
     spare = await spare_of(launcher)
-    first, second = await launcher.start(SPEC), await launcher.start(SPEC)
+    first, second = await launcher.start(SPEC, StepTimer()), await launcher.start(SPEC, StepTimer())
     assert first is spare
     assert second.pid != spare.pid
     await asyncio.gather(first.kill(), second.kill())
@@ -46,14 +47,14 @@ async def test_a_dead_spare_is_not_used(launcher):
     spare = await spare_of(launcher)
     os.kill(spare.pid, signal.SIGKILL)
     await spare.kill()
-    child = await launcher.start(SPEC)
+    child = await launcher.start(SPEC, StepTimer())
     assert child.is_running
     await child.kill()
 
 
 async def test_a_model_on_gpus_starts_with_its_own_variables(launcher):
     spare = await spare_of(launcher)
-    child = await launcher.start(replace(SPEC, gpu_setup=GpuSetup(environment=(("CUDA_VISIBLE_DEVICES", "3"),))))
+    child = await launcher.start(replace(SPEC, gpu_setup=GpuSetup(environment=(("CUDA_VISIBLE_DEVICES", "3"),))), StepTimer())
     assert child is not spare
     assert psutil.Process(child.pid).environ()["CUDA_VISIBLE_DEVICES"] == "3"
     await child.kill()

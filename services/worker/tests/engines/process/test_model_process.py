@@ -28,7 +28,7 @@ sys.exit(1)
 class Launcher:
     has_unloaded = False
 
-    async def start(self, _):
+    async def start(self, *_):
         return await ChildProcess.spawn([sys.executable, "-c", REPLIES_BEFORE_IT_LOGS], Mock(), Mock(), environment={})
 
 

@@ -13,7 +13,7 @@ import psutil
 from roost.cluster.catalogue import LiveCatalogue, ModelSpec
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import Holding
-from roost.cluster.model_spec import COMMAND, OPENAI, engine_kind
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI, engine_kind
 from roost.infra.process.cpu_limit import model_threads
 from roost.infra.telemetry.logs import get_logger
 from roost.infra.weights_ledger import WeightsLedger
@@ -29,6 +29,7 @@ from roost.worker.control.catalogue.reconciler import Reconciler
 from roost.worker.control.catalogue.weights_exchange import WeightsExchange
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.control.resources.card_supply import CardSupply
+from roost.worker.control.resources.gguf_spares import GgufSpareKeeper
 from roost.worker.control.resources.load_times import SavedLoadTimes
 from roost.worker.control.resources.memory_review import MemoryReview
 from roost.worker.control.resources.ram_setup import ram_setup
@@ -54,6 +55,7 @@ from roost.worker.driver import EffectDriver
 from roost.worker.engines.command.engine import CommandEngine
 from roost.worker.engines.context import EngineContext, MemoryUse
 from roost.worker.engines.interface import Engine, ExternalEngine
+from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.managed.managed_server import ManagedServers
 from roost.worker.engines.openai.engine import OpenAIEngine
@@ -234,6 +236,10 @@ class WorkerModels:
         self._read_ahead = ReadAhead(driver, self._fetcher.weight_files, self.conversations)
         command = self.engines.get(COMMAND)
         self.spare_keeper = SpareKeeper(driver, recipes, host, command.starter) if isinstance(command, CommandEngine) else None
+        self._gguf_spares: GgufSpareKeeper | None = None
+        if gpus is not None and isinstance(llama := self.engines.get(LLAMA_SERVER), LlamaServerEngine):
+            vllm_spares = command.starter.spares if isinstance(command, CommandEngine) else None
+            self._gguf_spares = GgufSpareKeeper(driver, recipes, host, llama.gpu_spares, vllm_spares)
 
         self._sync = ServerSync(servers, recipes, driver, runtime, on_memory=self._measured, find_peer_owner=self.ownership.find_owner)
         self._server_contexts = ServerContexts(recipes, self._check_on_server)
@@ -283,6 +289,8 @@ class WorkerModels:
         }
         if self.spare_keeper is not None:
             loops["vLLM spare"] = self.spare_keeper.run()
+        if self._gguf_spares is not None:
+            loops["GGUF spares"] = self._gguf_spares.run()
         started = [tasks.create_task(loop, name=name) for name, loop in loops.items()]
         await self._sync.wait_first_round()
         return started

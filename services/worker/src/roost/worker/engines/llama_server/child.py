@@ -16,6 +16,7 @@ from roost.worker.engines.gguf.cuda_runtime import load_cuda_runtime
 from roost.worker.engines.process.child_pipe import Pipe
 from roost.worker.engines.process.file_lending import borrow_files
 from roost.worker.engines.process.frames import Message, get_int, get_str
+from roost.worker.engines.process.step_timer import StepTimer
 
 load_cuda_runtime()
 
@@ -176,7 +177,7 @@ def _check_sizes(command: Message, pipe: Pipe) -> tuple[list[tuple[int, int, int
 def main() -> int:
     """Run the llama-server child process: load the model that the worker asks for, and serve it until stdin closes.
 
-    It may also be asked for the list or the number of GPUs, or to try a model instead of serving it.
+    It may first be asked for the list or the number of GPUs, as a spare is. It may also be asked to try a model instead of serving it.
     """
     pipe = Pipe()
     with contextlib.suppress(EOFError, BrokenPipeError):
@@ -188,19 +189,24 @@ def main() -> int:
         if command["do"] == "try":
             pipe.send(try_model(command))
             os._exit(0)
+        steps = StepTimer()
         try:
             _check_gpus(command)
+            steps.end("driver_s")
             command = with_cpu_batch_size(command)
             sizes, is_within_limits = _check_sizes(command, pipe)
+            steps.end("size_check_s")
             if not is_within_limits:
                 pipe.send({"is": "load_failed", "sizes": json.dumps(sizes)})
                 return 1
             server = xllamacpp.Server(parameters_of(command))
+            steps.end("llama_cpp_s")
         except (ValueError, RuntimeError, OSError, MemoryError) as error:
             pipe.send({"is": "load_failed", "why": str(error)})
             return 1
         gpu_count = count_gpus(with_unified=True) if command["n_gpu_layers"] else 0
         ready = {"is": "ready", "address": server.listening_address, "fingerprint": fingerprint_of(command)}
+        ready["steps"] = json.dumps(steps.seconds)
         pipe.send({**ready, "borrowed_path": borrow_files(), "sizes": json.dumps(sizes), "gpu_count": gpu_count})
         while True:
             pipe.receive()  # the worker sends no further messages

@@ -31,6 +31,7 @@ class LlamaServerEngine:
         self._context = context
         self._files = context.files
         self._launcher = ChildLauncher(_CHILD, _MALLOC_SETTINGS)
+        self.gpu_spares = self._launcher.gpu_spares
         self._models: set[LlamaServerModel] = set()
         self._rejected: dict[str, dict[AdapterFile, str]] = {}  # by base model, so that only its first start pays for the search
 
@@ -102,7 +103,7 @@ class LlamaServerEngine:
         return model
 
     async def close(self) -> None:
-        """Close all loaded models, and the idle child process that was started in advance for the next load."""
+        """Close all loaded models, and the spare processes."""
         models, self._models = self._models, set()
         for model in models:
             await model.close()

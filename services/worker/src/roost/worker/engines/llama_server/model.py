@@ -19,8 +19,10 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NotServedHere, RoostError
 from roost.cluster.fingerprints import ADAPTER
 from roost.cluster.model_spec import AdapterFile
+from roost.cluster.replica import log_fields
 from roost.infra.gguf.header import CHAT_TEMPLATE, Header, read_header, read_shape
 from roost.infra.http.client import HttpClient
+from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import CHAT, EMBEDDINGS, INFILL, MESSAGES, Route, Task
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
@@ -45,6 +47,7 @@ from roost.worker.engines.process.frames import Message, get_int, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess
 from roost.worker.engines.process.stall_detection import CHECK_S
+from roost.worker.engines.process.step_timer import StepTimer
 from roost.worker.engines.sizes import SizeReport, parse_sizes
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.exact_prompt import hooked_file_template, with_hook
@@ -64,6 +67,8 @@ _UNREADABLE: Final = re.compile(r"error loading model: (?!(?:unable|failed) to a
 DRAFT_CONTEXT_TOKENS: Final = 1024  # of a restored conversation that a draft model sees; its guesses depend mostly on recent text
 KEY_BYTES: Final = 32
 MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
+
+log = get_logger()
 
 
 def adapter_fields(index: int | None) -> Mapping[str, object]:
@@ -188,6 +193,7 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
             slots = None if self._slots is None else AdapterSlots(self._slots, f"{cache_fingerprint};{ADAPTER}={file.digest}", fields)
             self._adapter_models[file] = self._upstream.with_adapter(file.digest, fields, slots)
         self._loaded_adapters = {file.name: file for file in files} or NO_ADAPTERS
+        log.info("gguf_load_steps", **log_fields(self._spec.as_replica), **self._process.steps.seconds)
 
     @property
     def loaded_adapters(self) -> Mapping[str, AdapterFile]:
@@ -254,18 +260,23 @@ class LlamaServerModel(ServesAdapters, ServerOwner):
         return await self._process.wait_lost()
 
     async def close(self) -> None:
+        steps, was_open = StepTimer(), self.is_open
         try:
             if self._slots is not None and self.is_open:
                 await self._slots.save_idle()
         finally:
             if self._slots is not None:
                 self._slots.close()
+            steps.end("save_s")
             await self._process.close()
+            steps.end("exit_s")
             if self._client is not None:
                 await self._client.aclose()
             if self._folder is not None:
                 self._folder.close()
             self._socket_folder.close()
+        if was_open:
+            log.info("gguf_unload_steps", **log_fields(self._spec.as_replica), **steps.seconds)
 
     # --- ProcessClient ---
 

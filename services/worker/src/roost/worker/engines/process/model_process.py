@@ -5,6 +5,7 @@ once.
 """
 
 import asyncio
+import json
 import os
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager, suppress
@@ -19,6 +20,7 @@ from roost.worker.engines.process.child_process import EXIT_TIMEOUT_S, ChildProc
 from roost.worker.engines.process.frames import Message, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.stall_detection import CHECK_S, StallDetector, idle_limit_s
+from roost.worker.engines.process.step_timer import StepTimer
 from roost.worker.engines.sizes import SizesExceedLimits, parse_sizes
 
 START_S: Final = 1.0  # process startup; a 253 MB load took 1.2 s in total (Gemma 3 270M, 2 cores)
@@ -56,6 +58,7 @@ class ModelProcess:
         self._stall_timeout_s = stall_timeout_s
         self._child: ChildProcess | None = None
         self._is_closed = False
+        self.steps = StepTimer()  # of its load
         self._loaded: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
@@ -99,7 +102,8 @@ class ModelProcess:
         is_open = False
         try:
             log = self._logs.begin_run(self._spec.as_replica, self._spec.engine)
-            self._child = await self._launcher.start(self._spec)
+            self.steps.end("files_s")
+            self._child = await self._launcher.start(self._spec, self.steps)
             self._child.report_to(self._on_message, self.mark_lost, log.write)
             self._child.send(command)
             reply = await self._await_monitored(self._loaded)  # within --load-timeout
@@ -109,7 +113,9 @@ class ModelProcess:
                 # The cause is on stderr, which can arrive after this reply. The child exits next, and then all of it has been read.
                 await asyncio.wait({self._lost}, timeout=EXIT_TIMEOUT_S)
                 raise ModelLoadFailed(self._spec.name, self._load_error(path, str(reply.get("why"))))
+            self.steps.end_with_parts("process_s", json.loads(str(reply.get("steps", "{}"))))
             digest = await weights_id
+            self.steps.end("weights_id_s")
             is_open = True
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"its process could not be started: {error}") from error
