@@ -39,9 +39,11 @@ from roost.worker.control.resources.ram_setup import ledger_of, warn_of_excess
 from roost.worker.control.resources.spare_keeper import SpareKeeper
 from roost.worker.control.restarts.drain import finish_requests
 from roost.worker.control.restarts.former_replicas import FormerReplicas
+from roost.worker.control.restarts.former_sleepers import FormerSleepers
 from roost.worker.control.restarts.pins import keep_pinned
 from roost.worker.control.restarts.replacement import replace_replicas
 from roost.worker.control.restarts.restoration import Restoration
+from roost.worker.control.restarts.sleeper_restoration import SleeperRestoration
 from roost.worker.control.schedulers.advertised_address import advertised_address, follow_address
 from roost.worker.control.schedulers.commands import CommandHandler
 from roost.worker.control.schedulers.dialler import Dialler
@@ -171,6 +173,8 @@ async def _worker(
     kv_transfer = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
     former = FormerReplicas(cluster.folder, settings.node_id)
     restoration = Restoration(runtime, cluster.file, former, partial(models.list_peers, with_suspects=False), reporter.set_readiness)
+    has_own_folder = settings.state_dir is not None or settings.port != 0
+    sleepers = SleeperRestoration(runtime, FormerSleepers(cluster.folder if has_own_folder else None, settings.node_id))
     store, conversations = models.conversations, models.conversation_transfer
     deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
     with (
@@ -216,6 +220,8 @@ async def _worker(
                 tasks.create_task(_update_gauges(reporter, runtime, store, metrics), name="gauges"),
                 tasks.create_task(_update_health(server, runtime, links), name="health"),
                 tasks.create_task(restoration.run(partial(_is_linked, links)), name="restoration"),
+                tasks.create_task(sleepers.run(lambda: _is_linked(links) and restoration.readiness == READY), name="former sleepers"),
+                tasks.create_task(sleepers.keep_record(), name="record of sleepers"),
                 tasks.create_task(_update_readiness(server, models, links, restoration, metrics), name="readiness"),
                 tasks.create_task(_unload_idle(runtime, store), name="idle models"),
                 tasks.create_task(service_metrics.measure_event_loop_lag(), name="event-loop lag"),
@@ -232,6 +238,7 @@ async def _worker(
                 models.spare_keeper,
                 service_metrics.registry,
             )
+            await sleepers.leave()
             await _prepare_successor(models, links, restoration, settings)
             await _shut_down(server, models, kv_transfer, link_tasks, settings)
             for task in background:

@@ -349,7 +349,7 @@ class SimWorker:
             self.leave(req, is_ok=False)
         self.count_busy()
         with suppress(ModelInUse):
-            self.core.commands.unload(model, self._event_queue.now)
+            self.core.commands.unload(model, self._event_queue.now, may_sleep=True)
         self._perform_effects()
         self.migrated(leaving)
 

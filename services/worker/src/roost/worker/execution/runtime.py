@@ -10,7 +10,7 @@ from roost.cluster.errors import ChangeRefused, ModelInUse, RoostError, WorkerDr
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.replica import ModelOrReplica, Replica, further_replicas, model_of
 from roost.cluster.worker_state import CacheResult
-from roost.worker.core.cache.residency import Cause
+from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.effects import Grant, ReportChange
 from roost.worker.core.jobs import Job, Preload
 from roost.worker.driver import EffectDriver
@@ -55,7 +55,7 @@ class Runtime:
         self.preparation = preparation
         self.restart = Restart()
         self.stands_in_for: dict[str, tuple[str, float]] = {}  # by model: the worker whose rollout has left it only here, and since when
-        self.on_operators_unload: Callable[[str], None] = lambda _: None
+        self.on_operators_unload: list[Callable[[str], None]] = []
         self._driver = driver
         self._metrics = metrics
         self._clock = clock
@@ -136,13 +136,15 @@ class Runtime:
         """Unload a model. Return False if it was not resident. Raises UnknownModel, or ModelInUse unless an option below is set.
 
         `when_free` waits until no request uses the model. `migrates` also waits, and migrates resumable streams to other workers.
+        A server that `migrates` sleeps if it can, as after an eviction.
         The model's pin ends too, unless the model only moves or has new settings.
         """
         if migrates:
             with self.core.migrating(name):
-                return await self._unload(name, cause, when_free=True, keeps_pin=True)
+                return await self._unload(name, cause, when_free=True, keeps_pin=True, may_sleep=True)
         if cause.reason == _UNNAMED.reason:
-            self.on_operators_unload(model_of(name))
+            for listener in self.on_operators_unload:
+                listener(model_of(name))
         if cause.reason == "removed":  # also if it is in use
             self.pins.discard(name)
         try:
@@ -150,11 +152,11 @@ class Runtime:
         finally:
             await self.pins.save()
 
-    async def _unload(self, name: ModelOrReplica, cause: Cause, *, when_free: bool, keeps_pin: bool) -> bool:
+    async def _unload(self, name: ModelOrReplica, cause: Cause, *, when_free: bool, keeps_pin: bool, may_sleep: bool = False) -> bool:
         while True:
             self._changed.clear()
             try:
-                closing = self.core.commands.unload(name, self._clock(), cause)
+                closing = self.core.commands.unload(name, self._clock(), cause, may_sleep=may_sleep)
             except ModelInUse:
                 if not when_free:
                     raise
@@ -167,8 +169,22 @@ class Runtime:
             self.pins.discard(self.core.commands.resolve(name))
         if spec.base:
             return await self.preparation.adapters.unload(spec, has_changed=cause.reason == "changed")
-        await self.host.wait_closed(*closing)
+        while any(each.stage is Stage.CLOSING and each.awake is not None and not each.is_stuck for each in closing):  # going to sleep
+            self._changed.clear()
+            await self._changed.wait()
+        await self.host.wait_closed(*[each for each in closing if each.stage is Stage.CLOSING])
         return bool(closing)
+
+    def start_unasked(self, replica: Replica) -> Residency | None:
+        """Start or wake a model if that needs no download and no eviction, and return its entry. Raises UnknownModel."""
+        residency = self.core.commands.start_unasked(replica, self._clock())
+        self._driver.dispatch()
+        return residency
+
+    def set_aside(self, replica: Replica, cause: Cause) -> None:
+        """Put an idle model to sleep, or stop it if it cannot sleep. Raises UnknownModel, ModelInUse."""
+        self.core.commands.unload(replica, self._clock(), cause, may_sleep=True)
+        self._driver.dispatch()
 
     def unload_idle(self) -> None:
         """Unload models that have been idle for their `idle_unload_s`, and expired models that nobody needs."""

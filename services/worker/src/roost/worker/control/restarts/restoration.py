@@ -57,7 +57,7 @@ class Restoration:
         replicas = former.read()
         self._has_record = replicas is not None
         self._owed = {Replica(spec.name) for spec in file.catalogue if spec.is_kept} if replicas is None else set(replicas)
-        runtime.on_operators_unload = self._release
+        runtime.on_operators_unload.append(self._release)
         self._update()
 
     async def run(self, is_linked: Callable[[], bool]) -> None:

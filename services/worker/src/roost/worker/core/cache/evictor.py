@@ -122,6 +122,12 @@ class Evictor:
             self._go_to_sleep(victim, effects)
         return effects
 
+    def set_aside(self, idle: Residency, cause: Cause | None, now: float) -> list[CacheEffect]:
+        """Put an idle model to sleep although no load needs its memory, or stop it if it cannot sleep."""
+        effects = self._evict(idle, Holding(0), None, [idle], now)
+        idle.unload_cause, idle.is_evicted = cause, False
+        return effects
+
     def _choose(self, wanted: Holding, closing: list[Residency], candidates: list[Residency]) -> list[Residency]:
         """Return the victims of a load. Further idle models go too, if all can then sleep instead of being stopped."""
         victims = self._budget.victims(wanted, closing, candidates, self._budget.share)

@@ -19,7 +19,7 @@ from roost.cluster.memory.pools import Holding
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import Replica
 from roost.worker.core.cache.evictor import Evictor
-from roost.worker.core.cache.residency import CacheEffect, Cause, Residency, Stage, StartLoad
+from roost.worker.core.cache.residency import CacheEffect, Cause, Lease, Residency, Stage, StartLoad
 from roost.worker.core.cache.shared_ram import SharedRam
 from roost.worker.core.cache.sleep import larger, needs_of
 from roost.worker.core.cache.table import ResidencyTable, move_leases, reject_leases
@@ -38,6 +38,7 @@ class LoadStarter:
         self._aging_s = aging_s
         self._may_have_wanted = False
         self._overtaken: tuple[Residency | None, float] = None, 0.0  # the head of the queue, and when it was first overtaken
+        self._unasked: Residency | None = None
         self.fair: FairLoads | None = None
         self.shared_ram: SharedRam | None = None
         self._table = table
@@ -55,6 +56,8 @@ class LoadStarter:
             waiting for waiting in self._table.waiting.values() if _is_weightless(waiting) and waiting.replica not in self._table.resident
         ]
         effects: list[CacheEffect] = [self._table.start_load(residency, (), now) for residency in weightless]  # these need no memory
+        if self._table.waiting and self._unasked is not None and self.is_unasked(self._unasked):
+            effects.append(self._table.close(self._unasked, is_eviction=False))  # it would also hold its GPUs' turn
         if self._table.has_priorities:
             self._drop_background_loads(effects)
         draining = self._serve_queue(effects, now)
@@ -63,6 +66,38 @@ class LoadStarter:
         for replica in [each for each in self._table.draining if each not in draining and each not in self._table.waiting]:
             self._table.set_draining(self._table.draining[replica], is_draining=False)
         return tuple(effects)
+
+    def start_unasked(self, replica: Replica, wanted: Holding, now: float) -> tuple[CacheEffect, ...]:
+        """Start or wake a model that nobody waits for, if the memory is free. Any later load cancels such a start."""
+        table, resident = self._table, self._table.resident.get(replica)
+        if table.waiting or (self.shared_ram is not None and self.shared_ram.is_contended):
+            return ()
+        if resident is not None and resident.stage is not Stage.ASLEEP:
+            return ()
+        table.queue_load(replica, wanted.size_bytes, (), wanted.footprint)
+        load = table.waiting[replica]
+        effects: list[CacheEffect] = []
+        if self._size_in_free_memory(load, now) and self._budget.gpus_for(needs_of(load, resident)) is not None:
+            self._advance(load, effects, now)
+        if table.waiting.get(replica) is load:
+            table.stop_waiting(load)
+        self._unasked = load
+        return tuple(effects)
+
+    def _size_in_free_memory(self, load: Residency, now: float) -> bool:
+        """Size a load as for a request. Return False if another model would have to shrink for it."""
+        load.leases.add(Lease(load, is_use=False))
+        choice = None if self._sizer is None else self._sizer.for_load(load, now, may_evict_idle=False)
+        load.leases.clear()
+        if choice is not None and choice.option.tokens:
+            load.option, load.is_for_agents = choice.option, choice.is_for_agents
+            load.size_bytes, load.footprint = choice.option.holding
+        self._keep_off(load, ())
+        return choice is None or not choice.shrunk
+
+    def is_unasked(self, residency: Residency) -> bool:
+        """Return whether this is a start from `start_unasked` that still nobody waits for. A wake is too short to cancel."""
+        return residency is self._unasked and residency.stage is Stage.LOADING and residency.awake is None and not residency.is_in_use
 
     def _serve_queue(self, effects: list[CacheEffect], now: float) -> set[Replica]:
         """Start the loads that fit, up to one that must wait for memory. Return the models that drain."""

@@ -362,6 +362,23 @@ class ModelCache:
         self._table.changed[replica] = None
         return self._starter.advance(now)
 
+    def start_unasked(self, replica: Replica, wanted: Holding, now: float) -> tuple[CacheEffect, ...]:
+        """Start or wake a model in free memory, without a lease. Any later load cancels such a start."""
+        return self._starter.start_unasked(replica, wanted, now)
+
+    def is_unasked(self, residency: Residency) -> bool:
+        """Return whether a load would cancel this start."""
+        return self._starter.is_unasked(residency)
+
+    def set_aside(self, replica: Replica, now: float, cause: Cause | None = None) -> tuple[CacheEffect, ...]:
+        """Like `unload`, but a server sleeps if an eviction would let it, and a sleeper stays."""
+        resident = self._table.resident.get(replica)
+        if resident is None or resident.asleep is None or resident.is_in_use or replica in self._table.waiting:
+            return self.unload(replica, now, cause)
+        if resident.stage in (Stage.ASLEEP, Stage.CLOSING):
+            return ()
+        return (*self._evictor.set_aside(resident, cause, now), *self._starter.advance(now))
+
     def stop_load(self, replica: Replica, now: float) -> tuple[CacheEffect, ...]:
         """Cancel the model's load if no request or load command is waiting for it."""
         resident = self._table.resident.get(replica)

@@ -225,6 +225,8 @@ class Statuses:
             background, is_protected = sum(slots.background.get(replica, ())), self._cache.is_protected(residency, self._now)
             if is_protected:  # a load command's hold on the model ends without a change of its status
                 self.recheck_at = min(self.recheck_at, max(self._now + RECHECK_S, residency.recent_until))
+        if phase is not _READY and self._cache.is_unasked(residency):
+            background = 1  # so that schedulers know that it gives way
         tasks, changes_at = self._tasks.tasks(residency.model, self._now)
         work, work_changes_at = self._work_of(replica, self._now) if phase is _READY else (None, math.inf)
         self.recheck_at = min(self.recheck_at, changes_at, work_changes_at)

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, NoCapacity, WorkerDraining
+from roost.cluster.memory.pools import Holding
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.replica import ModelOrReplica, Replica, as_replica, model_of
@@ -93,6 +94,15 @@ class LoadCommands:
                 self._hurry_out(victim, spec.name, now)
         return preload
 
+    def start_unasked(self, replica: Replica, now: float) -> Residency | None:
+        """Start or wake a model if that needs no download and no eviction, and return its entry. Raises UnknownModel."""
+        spec = self._catalogue.get(replica.model)
+        if self._dispatcher.is_draining or self._fetches.must_fetch(spec.name) or not can_start(self._cache, spec, replica):
+            return None
+        self._dispatcher.advance(now, self._cache.start_unasked(replica, Holding(spec.memory_bytes, spec.footprint), now))
+        residency = self._cache.get(replica)
+        return residency if residency is not None and residency.stage is Stage.LOADING else None
+
     def _displaceable(self, leaving: Victims) -> tuple[Replica, ...]:
         """Return the named victims, without the loads that must go on: those to be pinned, and all if the load may evict others instead."""
         kept = {each.replica for each in self._dispatcher.preloads if each.is_pinned}
@@ -114,9 +124,10 @@ class LoadCommands:
                 self._dispatcher.abort(preload, error, now)
         self._dispatcher.advance(now)
 
-    def unload(self, name: ModelOrReplica, now: float, cause: Cause | None = None) -> list[Residency]:
+    def unload(self, name: ModelOrReplica, now: float, cause: Cause | None = None, *, may_sleep: bool = False) -> list[Residency]:
         """Start unloading an idle model, even if pinned: all its replicas, or the one that is named. Return their entries.
 
+        With `may_sleep`, a server sleeps instead if it can.
         If one is loading only because of load commands, cancel the load and reject them. Raises UnknownModel, ModelInUse.
         """
         name, replicas = self.replicas_named(name)
@@ -130,10 +141,10 @@ class LoadCommands:
         if users := sum(holder.lease.residency.replica in replicas for holder in holders):
             raise ModelInUse(name, users)
         self._fetches.stop_fetch(name)
-        closing = []
+        closing, close = [], self._cache.set_aside if may_sleep else self._cache.unload
         for replica in replicas:
             closing.append(self._cache.get(replica))
-            self._dispatcher.apply_cache_effects(self._cache.unload(replica, now, cause))
+            self._dispatcher.apply_cache_effects(close(replica, now, cause))
         self._dispatcher.advance(now)
         return [each for each in closing if each is not None]
 
