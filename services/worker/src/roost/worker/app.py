@@ -173,8 +173,7 @@ async def _worker(
     kv_transfer = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
     former = FormerReplicas(cluster.folder, settings.node_id)
     restoration = Restoration(runtime, cluster.file, former, partial(models.list_peers, with_suspects=False), reporter.set_readiness)
-    has_own_folder = settings.state_dir is not None or settings.port != 0
-    sleepers = SleeperRestoration(runtime, FormerSleepers(cluster.folder if has_own_folder else None, settings.node_id))
+    sleepers = SleeperRestoration(runtime, FormerSleepers(cluster.folder if cluster.has_own_folder else None, settings.node_id))
     store, conversations = models.conversations, models.conversation_transfer
     deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
     with (

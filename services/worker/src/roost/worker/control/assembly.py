@@ -204,9 +204,8 @@ class WorkerModels:
         self._load_times = SavedLoadTimes(driver, recipes, self._fetcher.cached_bytes, models_dir, (pool.device for pool in pools[1:]))
         gpus = None if monitor is None or machine.gpus is None else GpuLoads(monitor, recipes, machine.gpus, logs)
         reports = LoadReports(history, metrics, logs, self._load_times.loaded)
-        has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         reader = WeightsReader(catalogue, store, hub_cache, models_dir, os.environ)
-        weights = self._weights_guard(cluster, reader, changes, has_own_folder=has_own_folder)
+        weights = self._weights_guard(cluster, reader, changes)
         self.gpu_health = GpuHealth(around.gpus, monitor, os.environ)
         host = ModelHost(
             driver,
@@ -230,7 +229,7 @@ class WorkerModels:
         self._card_supply = CardSupply(recipes, lambda query: self.ownership.peer_reports(self._links(), query=query))
         adapters = AdapterManager(driver, host, recipes, AdapterFiles(store, hub_cache))
         preparation = ModelPreparation(driver, host, recipes, checks, adapters, self._card_supply.largest_cache)
-        pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
+        pins = SavedPins(pins_file(cluster.folder, settings.node_id) if cluster.has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
         self._memory_review = MemoryReview(driver, recipes, gpus, host.corrections, clock)
         self._read_ahead = ReadAhead(driver, self._fetcher.weight_files, self.conversations)
@@ -295,12 +294,12 @@ class WorkerModels:
         await self._sync.wait_first_round()
         return started
 
-    def _weights_guard(
-        self, cluster: ClusterEntries, reader: WeightsReader, changes: EntryChanges, *, has_own_folder: bool
-    ) -> WeightsGuard:
+    def _weights_guard(self, cluster: ClusterEntries, reader: WeightsReader, changes: EntryChanges) -> WeightsGuard:
         settings = cluster.settings
         suffix = f"-{settings.node_id}.json" if settings.node_id else ".json"  # workers with names can share a state folder
-        ledger_file, own_file = (cluster.folder / f"{name}{suffix}" if has_own_folder else None for name in ("weights", "own-weights"))
+        ledger_file, own_file = (
+            cluster.folder / f"{name}{suffix}" if cluster.has_own_folder else None for name in ("weights", "own-weights")
+        )
         self.weights_ledger = ledger = WeightsLedger(ledger_file)
         self._weights_exchange = WeightsExchange(ledger, cluster, self._links, lambda: self.ownership.list_peers(self._links()))
         return WeightsGuard(settings.name, ledger, self._weights_exchange, reader, recipes=self._recipes, changes=changes, file=own_file)

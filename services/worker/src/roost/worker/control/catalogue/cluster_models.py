@@ -56,6 +56,7 @@ class ClusterEntries:
         self.settings = settings
         self.uploads = UploadReader(settings.coordinators, settings.coordinator_tls)
         self.folder = settings.state_dir or default_state_dir("worker", settings.coordinators, settings.port)
+        self.has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         self.follower = ConfigFollower(settings.coordinators, settings.coordinator_tls, self.folder)
         self.entries: Sequence[ConfigEntry] = ()
         self._details: Mapping[str, Mapping[str, Any]] = {}  # by source
