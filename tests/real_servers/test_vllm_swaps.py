@@ -96,7 +96,7 @@ def test_a_conversation_returns_from_a_spare_with_its_cache_and_the_same_text(ro
     assert (text, cached > 0.75) == (uncached_text, True)
     text, cached = complete(roost, "lora")
     assert (text, cached > 0.75) == (adapted[0], True)
-    assert "vllm_starts_without" not in roost.cluster.log(WORKER)
+    assert "server_starts_without" not in roost.cluster.log(WORKER)
 
 
 def test_another_tenant_and_a_replaced_adapter_get_no_cached_token(roost):

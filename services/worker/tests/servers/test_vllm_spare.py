@@ -204,7 +204,7 @@ async def test_a_model_that_cannot_fork_fails_no_request_and_is_remembered_until
             assert [await method_of(running, model) for model in "ba"] == ["fork", "spawn"]
             await running.reload()
             assert [await method_of(running, model) for model in "ba"] == ["fork", "fork"]
-    assert warnings(logs) == ["vllm_starts_without"]
+    assert warnings(logs) == ["server_starts_without"]
 
 
 async def test_a_forked_server_that_crashes_at_its_first_request_is_started_plainly(vllm):

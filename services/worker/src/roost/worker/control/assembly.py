@@ -332,6 +332,7 @@ class WorkerModels:
             lmcache_bytes=settings.lmcache_memory,
             trial_timeout_s=lambda spec: self._driver.core.expected.trial_timeout_s(spec.name, settings.load_timeout_s),
             on_cache_kept=lambda spec, is_kept: self._driver.core.times.record_kv_in_ram(spec.name, is_kept=is_kept),
+            sleep_folder=settings.models_dir.expanduser() / "sleep",
         )
 
     def _peer_copier(self, settings: WorkerSettings, cluster: ClusterEntries) -> PeerCopier | None:

@@ -71,6 +71,7 @@ class EngineContext:
     - `uses_spare`, `lmcache_bytes`: whether vLLM starts from a spare process, and the RAM for an LMCache server (0: none).
     - `trial_timeout_s`: returns how long a start with a spare or LMCache may take, before the worker tries one without.
     - `on_cache_kept`: reports whether the KV caches of a model's conversations stay in RAM after its unload.
+    - `sleep_folder`: where sleeping servers keep their weights, and the worker what has failed. Without it, both stay in RAM.
     """
 
     files: FileSource
@@ -94,3 +95,4 @@ class EngineContext:
     lmcache_bytes: int = 0
     trial_timeout_s: Callable[[ModelSpec], float] = lambda _spec: math.inf
     on_cache_kept: Callable[[ModelSpec, bool], None] = lambda _spec, _is_kept: None
+    sleep_folder: Path | None = None

@@ -58,7 +58,7 @@ def _origins(recipe: ModelRecipe, gpus: int, why_whole: str) -> dict[str, str]:
         "context": "`limits.context_tokens`",
         "gpus": f"{count}; {_memory_origin(recipe, 'whole GPUs', why_whole)}",
         "tools": f"its family, {model.model_type}" if model else "",
-        "sleep": "`options.sleep`",
+        "sleep": "`options.sleep`" if "sleep" in spec.options else "the preset",
         "adapters": "its adapters",
     }
 

@@ -12,7 +12,8 @@ from roost.worker.core.cache.residency import Close, Stage, StartLoad
 from roost.worker.core.effects import STATE_CHANGED, Effect, ReportChange
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.command.launch import Launch
-from roost.worker.engines.command.starter import ServerStarter, VllmSpeedup, is_own_vllm
+from roost.worker.engines.command.speedups import Speedup
+from roost.worker.engines.command.starter import ServerStarter, is_own_vllm
 from roost.worker.engines.command.vllm.spares import Spares
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.recipes.model_recipes import ModelRecipes
@@ -124,7 +125,7 @@ class SpareKeeper:
         return (
             name in self._policy.models
             and not (held and held.awake)
-            and VllmSpeedup.SPARE in self._starter.speedups_for(self._recipes[name].spec)
+            and Speedup.SPARE in self._starter.speedups_for(self._recipes[name].spec)
         )
 
     def _launch_of(self, name: str) -> Launch:

@@ -57,6 +57,9 @@ _SLOT_FLAGS: Final = frozenset(
 )
 _CACHE_FLAGS: Final = frozenset({"-c", "--ctx-size", "--no-kv-unified", "-no-kvu", "--kv-unified-per-slot", "--context-shift"})
 _REMOTE_WORKERS: Final = re.compile(r"[-_]backend[ =]ray\b|-dpb[ =]ray\b|--use-ray|--nnodes|--data[-_]parallel[-_]size[-_]local|--rpc\b")
+_INFERENCE_ROUTE: Final = re.compile(r"/v[12]/|/(classify|pooling|invocations|generate|encode)$")
+# A --config file may set the others, and the command line would override it.
+_OWN_SLEEP_FLAGS: Final = ("--sleep-mode-backend", "--sleep-mode-offload-cudagraph", "--worker-extension-cls", "--worker-cls", "--config")
 _JOINED_VALUE: Final = re.compile(r"--?[a-z][\w-]*=")
 _BATCH_FLAG: Final = re.compile(r" (?:--max[-_]num[-_]seqs|--max-running-requests)[ =](\d{1,9})(?= |$)")  # vLLM's and SGLang's
 _COPIES_FLAG: Final = re.compile(r" (?:--data[-_]parallel[-_]size|--dp-size|-dp)[ =]")  # each copy has a batch of its own
@@ -151,9 +154,28 @@ def batch_size(spec: ModelSpec, line: CommandLine) -> int:
     return max(1, min(spec.max_parallel, int(stated[-1]))) if stated else spec.max_parallel
 
 
+def wants_sleep(spec: ModelSpec) -> bool:
+    """Return whether the model's server sleeps where it has GPUs.
+
+    Sleep opens vLLM's development routes, which take no key. So without `options.sleep`, nobody but the worker may be able to call them.
+    """
+    if "sleep" in spec.options:
+        return bool(spec.options["sleep"])
+    forwards_other_routes = not all(map(_INFERENCE_ROUTE.match, spec.extra_routes))
+    has_declined = has_flag(spec.args, "--no-enable-sleep-mode")
+    return bool(preset_of(spec).sleep_endpoints) and not (needs_port(spec) or forwards_other_routes or has_declined)
+
+
 def sleeps(spec: ModelSpec) -> bool:
-    """Return whether the model's server starts with sleep mode enabled, which requires `options.sleep` and GPUs with their own memory."""
-    return bool(spec.options.get("sleep") and spec.gpu_setup and spec.gpu_setup.devices and not spec.gpu_setup.is_unified)
+    """Return whether the model's server starts with sleep mode enabled, which requires GPUs with their own memory."""
+    return bool(spec.gpu_setup and spec.gpu_setup.devices and not spec.gpu_setup.is_unified) and wants_sleep(spec)
+
+
+def can_use_plugin(spec: ModelSpec) -> bool:
+    """Return whether all of a server's processes can import Roost's sleep plug-in, and its entry leaves the way it sleeps to Roost."""
+    if not (preset_of(spec).plugin_args and sleeps(spec)) or spec.command or has_remote_workers(spec):
+        return False
+    return not has_flag(spec.args, *_OWN_SLEEP_FLAGS)
 
 
 def has_managed_slots(spec: ModelSpec) -> bool:

@@ -17,6 +17,7 @@ from roost.worker.engines.command.command_line import (
     preset_of,
     server_kind,
     template_of,
+    wants_sleep,
 )
 from roost.worker.engines.command.presets import BATCHING_PARALLEL, NO_PRESET, PRESETS
 from roost.worker.engines.openai.declaration import SERVER_OPTIONS
@@ -74,7 +75,7 @@ def sleeping_host_bytes(spec: ModelSpec) -> int | None:
 
     Return 0 if sleep mode is enabled without a size, or None if it is disabled.
     """
-    stated = spec.options.get("sleep", False)
+    stated = spec.options.get("sleep", wants_sleep(spec))
     if isinstance(stated, bool):
         return 0 if stated else None
     if not isinstance(stated, str):
@@ -197,7 +198,11 @@ KIND: Final = EngineKind(
         "ready_path": OptionRule(meaning='The readiness probe; with "none", an open port is enough. Default: `/health`.'),
         "ready_timeout_s": OptionRule(0.1, 86_400, is_whole=False, meaning="How long a start may take. Default: `--load-timeout`."),
         "served_name": OptionRule(meaning="The model name to send to the server. Default: the entry's."),
-        "sleep": OptionRule(is_any=True, meaning="`true`, or the RAM to reserve: an evicted vLLM or SGLang sleeps."),
+        "sleep": OptionRule(
+            is_any=True,
+            meaning="Whether an evicted vLLM or SGLang sleeps, or the RAM to reserve for that. Default: on GPUs, unless the entry has its "
+            "own command or address.",
+        ),
         "stop_timeout_s": OptionRule(0.0, 600, is_whole=False, meaning="Seconds between SIGTERM and SIGKILL. Default: 10."),
         "threads": OptionRule(1, 256, meaning="The value of `{threads}`. Default: the worker's `--threads`."),
     },

@@ -4,7 +4,6 @@ import asyncio
 import shutil
 import sys
 import time
-from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -17,6 +16,8 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.redaction import without_secrets
 from roost.infra.gguf.header import BadGguf, Header, read_header, read_shape, shards_of
+from roost.infra.telemetry.logs import get_logger
+from roost.worker.checksums import short_digest
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.matching import Owner
 from roost.worker.engines.command.adapter_calls import AdapterCalls
@@ -39,8 +40,11 @@ from roost.worker.engines.command.model import MEASURE_S, CommandModel, StartedS
 from roost.worker.engines.command.parking.calls import CheckpointCalls
 from roost.worker.engines.command.parking.server_parking import ParkingSupport, ServerParking, parking_support
 from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
-from roost.worker.engines.command.sleep_calls import SleepCalls
-from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
+from roost.worker.engines.command.sleep.failed_steps import FailedSteps, SwapStep
+from roost.worker.engines.command.sleep.server_sleep import ServerSleep, server_version
+from roost.worker.engines.command.sleep.weights_file import WeightsFiles
+from roost.worker.engines.command.speedups import Speedup
+from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, mtp_token_bytes, saved_state_bytes
 from roost.worker.engines.gguf.settings import (
@@ -54,7 +58,7 @@ from roost.worker.engines.gguf.settings import (
     server_needs,
 )
 from roost.worker.engines.interface import UnloadFailed
-from roost.worker.engines.managed.control_api import ControlApi
+from roost.worker.engines.managed.control_api import ControlApi, ControlError
 from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
 from roost.worker.engines.openai.listing import ListedModel, listed_model
 from roost.worker.engines.openai.model import OpenAIModel
@@ -71,6 +75,8 @@ from roost.worker.kvcache.layout import SlotLayout
 
 DEFAULT_CHECK_TIMEOUT_S: Final = 30.0  # longer than for a remote server, because a server that counts as hung is killed
 MIN_STALL_S: Final = 4 * MEASURE_S  # several samples must show that a silent server is not computing
+
+log = get_logger()
 
 
 async def _config_args(spec: ModelSpec) -> list[str]:
@@ -116,7 +122,8 @@ class CommandEngine:
         self._context = context
         self._backoff = CrashBackoff()
         self._checkpoints = CheckpointCalls(context.environment)
-        self._failed_parking: dict[str, str] = {}
+        record_name = f"failed-{short_digest(context.node_id.encode())}.json"  # workers may share the folder
+        self._failed_steps = FailedSteps(context.sleep_folder and context.sleep_folder / record_name)
         self._models: set[CommandModel] = set()
 
     def expected_load_s(self, spec: ModelSpec) -> float:
@@ -141,6 +148,7 @@ class CommandEngine:
 
     def forget_failures(self) -> None:
         self._backoff.clear()
+        self._failed_steps.clear()
         self.starter.forget_failures()
 
     async def check(self, spec: ModelSpec) -> None:
@@ -179,7 +187,9 @@ class CommandEngine:
                 if header is not None:
                     line = with_chat_template(spec, line, hooked_file_template(header), self._context)
                 support = await asyncio.to_thread(parking_support, spec, environment_of(spec, line, self._context))
-                ready, listed = await self._start(ServerStartRequest(spec, line, client, server, port_lock, address.launcher(spec)))
+                request = ServerStartRequest(spec, line, client, server, port_lock, address.launcher(spec))
+                ready, listed = await self._start(request)
+                sleep = await self._sleep_of(request, ready)
             except BaseException:
                 await client.aclose()
                 raise
@@ -189,8 +199,6 @@ class CommandEngine:
                 slots = ServerSlots(spec.as_replica, self._context.conversations, calls, _slot_layout(spec, header, listed.context_tokens))
                 port_lock.callback(slots.close)
                 slots_fingerprint = await self._with_build(spec, slots_fingerprint, calls, ready)
-            endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None
-            sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
             is_llama_cpp = ServerKind.of(spec, replace(server, owner=listed.owner)) is ServerKind.LLAMA_CPP
             batch_s = partial(_batch_s, spec, slots) if is_llama_cpp else None
             freeze_check = FreezeCheck(server, client, watch, batch_s)
@@ -199,8 +207,8 @@ class CommandEngine:
                 address,
                 port_lock.pop_all(),
                 freeze_check,
-                self._parking(spec, ready, support),
-                sleep_calls,
+                self._parking(spec, ready, support, sleep),
+                sleep,
                 slots=slots,
                 spare_use=ready.spare_use,
             )
@@ -224,17 +232,42 @@ class CommandEngine:
         if spec.has_adapters and (lora := preset_of(spec).adapters) is not None:
             adapter_calls = AdapterCalls(lora, ControlApi(server, lora.args, client), upstream, max_adapters(spec))
             started = replace(started, adapter_calls=adapter_calls)
-        on_end = partial(self._ended, spec, ready.speedups, time.monotonic())
+        on_end = partial(self._ended, spec, ready, time.monotonic())
         model = CommandModel(spec, upstream, started, partial(self._context.on_memory, spec), on_end)
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
 
-    def _parking(self, spec: ModelSpec, ready: ReadyServer, support: ParkingSupport) -> ServerParking:
-        if VllmSpeedup.LMCACHE in ready.speedups:
+    async def _sleep_of(self, request: ServerStartRequest, ready: ReadyServer) -> ServerSleep | None:
+        """Prepare the sleeps of a server that has had no request yet. Return None if it cannot sleep."""
+        spec, folder = request.spec, self._context.sleep_folder
+        if not (Speedup.SLEEP in ready.speedups or (spec.command and sleeps(spec))):
+            return None
+        endpoints, files = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints], None
+        api = ControlApi(request.server, endpoints.needs, request.client)
+        try:
+            if endpoints.query is not None:  # a wrapper script may have dropped the variable that adds the routes
+                await api.query(endpoints.query)
+            failed = self._failed_steps.of(spec, await server_version(api))
+            if Speedup.WEIGHTS_FILE in ready.speedups and folder is not None:
+                files = WeightsFiles(spec.name, api, ready.process, folder / "weights")
+                await files.open()
+        except ControlError as error:
+            log.warning("server_cannot_sleep", model=spec.name, why=str(error))
+            return None
+        except BaseException:
+            await ready.process.stop()
+            raise
+        return ServerSleep(endpoints, api, failed, files, keeps_connector=Speedup.LMCACHE in ready.speedups)
+
+    def _parking(self, spec: ModelSpec, ready: ReadyServer, support: ParkingSupport, sleep: ServerSleep | None) -> ServerParking:
+        failed = self._failed_steps.of(spec, "") if sleep is None else sleep.failed
+        if Speedup.LMCACHE in ready.speedups:
             support = ParkingSupport("it shares GPU memory with LMCache")
-        elif why := self._failed_parking.get(spec.name):
+        elif why := failed.why_failed(SwapStep.PARK):
             support = ParkingSupport(why)
-        return ServerParking(spec, ready.process, self._checkpoints, support, lambda _, why: self._failed_parking.update({spec.name: why}))
+        elif failed.why_failed(SwapStep.MOVE):
+            support = replace(support, may_move=False)
+        return ServerParking(spec, ready.process, self._checkpoints, support, lambda step, why: failed.record(SwapStep(step), why))
 
     def _slot_folder(self, spec: ModelSpec, template: CommandLine, held: ExitStack) -> SlotFolder | None:
         """Create the folder for `{slot_folder}`, if the command has it. `held` removes it. Raises ModelLoadFailed."""
@@ -291,9 +324,9 @@ class CommandEngine:
             await ready.process.stop()
             raise
 
-    def _ended(self, spec: ModelSpec, speedups: Sequence[VllmSpeedup], ready_at: float, why_crashed: str, has_served: bool) -> None:  # noqa: FBT001
-        if why_crashed and speedups and not has_served:
-            self.starter.disable(spec, speedups[0], f"it crashed before its first response: {why_crashed}")
+    def _ended(self, spec: ModelSpec, ready: ReadyServer, ready_at: float, why_crashed: str, has_served: bool) -> None:  # noqa: FBT001
+        if why_crashed and not has_served:
+            self.starter.crashed_unused(spec, ready, why_crashed)
         if why_crashed:
             self._backoff.crashed(spec, why_crashed, time.monotonic(), ran_s=time.monotonic() - ready_at)
         else:

@@ -12,7 +12,7 @@ from typing import Final
 
 from roost.cluster.model_spec import GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
-from roost.worker.engines.command.command_line import CommandLine, host_of, preset_of, revision_of, server_kind
+from roost.worker.engines.command.command_line import CommandLine, can_use_plugin, host_of, preset_of, revision_of, server_kind
 from roost.worker.engines.command.cpu_memory import cpu_fraction, visible_ram_bytes
 from roost.worker.engines.command.environment import server_environment
 from roost.worker.engines.command.server_process import ServerProcess
@@ -26,6 +26,7 @@ DEFAULT_MAX_ADAPTERS: Final = 32
 DEFAULT_MAX_LORA_RANK: Final = 64
 BATCH_ADAPTERS: Final = 8  # LoRA adapters in one batch; the server reserves GPU memory for each
 PYTHON_SITE: Final = str(Path(__file__).absolute().with_name("python_site"))
+VLLM_PLUGIN: Final = str(Path(__file__).absolute().parent / "vllm/plugin")
 MAX_VARIABLE_BYTES: Final = 100_000  # Linux takes 128 KiB
 _TEMPLATE_VARIABLE: Final = "LLAMA_ARG_CHAT_TEMPLATE"
 _TEMPLATE_SETTINGS: Final = frozenset(
@@ -109,6 +110,8 @@ def environment_of(spec: ModelSpec, line: CommandLine, context: EngineContext) -
     environment = {"PATH": path, **server_environment(spec, line, worker, context.key_variables())}
     if server_kind(spec) in ("sglang", "transformers"):
         environment["PYTHONPATH"] = pathsep.join(filter(None, (PYTHON_SITE, environment.get("PYTHONPATH"))))
+    if can_use_plugin(spec):
+        environment["PYTHONPATH"] = pathsep.join(filter(None, (environment.get("PYTHONPATH"), VLLM_PLUGIN)))
     return environment
 
 

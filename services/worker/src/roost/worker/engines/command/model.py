@@ -16,7 +16,8 @@ from roost.worker.engines.command.address import ServerAddress
 from roost.worker.engines.command.freeze_check import FreezeCheck
 from roost.worker.engines.command.parking.server_parking import ServerParking
 from roost.worker.engines.command.server_process import ServerProcess
-from roost.worker.engines.command.sleep_calls import SleepCalls
+from roost.worker.engines.command.sleep.failed_steps import SwapStep
+from roost.worker.engines.command.sleep.server_sleep import ServerSleep
 from roost.worker.engines.context import RUN_ENDED, MemoryUse
 from roost.worker.engines.interface import SleepUse, UnloadFailed
 from roost.worker.engines.openai.model import OpenAIModel
@@ -39,7 +40,7 @@ class StartedServer:
     port_lock: ExitStack
     freeze_check: FreezeCheck
     parking: ServerParking
-    sleep_calls: SleepCalls | None = None  # None without sleep mode
+    sleep: ServerSleep | None = None  # None without sleep mode
     adapter_calls: AdapterCalls | None = None  # None unless it was started with LoRA enabled
     slots: ServerSlots | None = None  # None unless the worker chooses its slots
     spare_use: SpareUse | None = None  # None unless it was a spare
@@ -71,6 +72,8 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
         self._why_lost = ""
         self._has_ended = False
         self._is_asleep = False  # from the sleep call until the wake call has returned
+        self._sampled_bytes = 0  # the RAM of its processes at the last sample
+        self._asleep_bytes: dict[SwapStep, int] = {}  # and after its first sleep of each kind
 
     @property
     def pid(self) -> int:
@@ -86,28 +89,39 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
 
     @property
     def can_sleep(self) -> bool:
-        return self._server.sleep_calls is not None
+        return self._server.sleep is not None and self._server.sleep.can_sleep
 
     @property
     def can_write_weights(self) -> bool:
-        return False
+        return self._server.sleep is not None and self._server.sleep.can_write_weights
 
     async def prepare_sleep(self, *, to_file: bool) -> None:
-        pass
+        if to_file and self._server.sleep is not None:
+            await self._server.sleep.write_weights()
 
-    async def sleep(self, *, to_file: bool) -> SleepUse:  # noqa: ARG002
-        if self._server.sleep_calls is None:
+    async def sleep(self, *, to_file: bool) -> SleepUse:
+        if (sleep := self._server.sleep) is None:
             raise EngineFailed(self._spec.name, "its server was not started with sleep enabled")
         self._is_asleep = True
-        await self._server.sleep_calls.sleep()
-        return await self.sleep_use()
+        step = await sleep.sleep(to_file=to_file)
+        if step not in self._asleep_bytes:
+            use = await self.sleep_use()
+            self._asleep_bytes[step] = use.host_bytes
+            return use
+        # Measuring GBs of processes takes a tenth of a swap's time, so the samples do that. The last one was taken while it was awake.
+        first_bytes = self._asleep_bytes[step]
+        return SleepUse(first_bytes and max(first_bytes, self._sampled_bytes), *await self._measure_files())
 
     async def sleep_use(self) -> SleepUse:
-        return SleepUse((await asyncio.to_thread(self._process.measure)).memory_bytes if await self._is_measurable() else 0)
+        host_bytes = (await asyncio.to_thread(self._process.measure)).memory_bytes if await self._is_measurable() else 0
+        return SleepUse(host_bytes, *await self._measure_files())
+
+    async def _measure_files(self) -> tuple[int, int]:
+        return (0, 0) if self._server.sleep is None else await asyncio.to_thread(self._server.sleep.measure_files)
 
     async def wake(self) -> None:
-        if self._server.sleep_calls is not None:
-            await self._server.sleep_calls.wake()
+        if self._server.sleep is not None:
+            await self._server.sleep.wake()
         self._is_asleep = False
 
     @property
@@ -124,10 +138,18 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
 
     async def park(self) -> SleepUse:
         await self.parking.park()
+        self._add_step(SwapStep.PARK)
         return await self.sleep_use()
 
     async def unpark(self, device: str) -> None:
+        is_move = device != self.parking.device
         await self.parking.unpark(device)
+        if is_move:
+            self._add_step(SwapStep.MOVE)
+
+    def _add_step(self, step: SwapStep) -> None:
+        if self._server.sleep is not None:
+            self._server.sleep.add_step(step)
 
     @property
     def loaded_adapters(self) -> Mapping[str, AdapterFile]:
@@ -182,6 +204,7 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
             has_served = self._has_served.is_set()
             use = await asyncio.to_thread(self._process.measure)
             if is_descendant and not self._process.ended.done():
+                self._sampled_bytes = use.memory_bytes
                 self._on_memory(MemoryUse(use.memory_bytes, is_complete=has_served, is_sample=True))
             self._server.freeze_check.record_use(use, is_visible=is_descendant)
             await wait_at_most(MEASURE_S, (asyncio.Event() if has_served else self._has_served).wait())

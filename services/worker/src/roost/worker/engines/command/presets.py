@@ -47,6 +47,7 @@ class Preset:
     - `gpu_args`: added if the model runs on GPUs. With `can_split`, a model that is too large for one GPU gets several.
     - `thread_variables`: set to the model's CPU threads, for a server that has no flag for them, unless the user has set them.
     - `sleep_endpoints`: names the server's sleep and wake endpoints in `SERVER_ENDPOINTS`. `sleep_args` and `sleep_env` enable them.
+    - `plugin_args`: make the server sleep through vllm/plugin/roost_sleep.py.
     - `adapters`: how the server loads LoRA adapters; None if it cannot.
     - `served_name`: the model name that the server expects in requests.
     - `pinned_file`: replaces `{file}` for a hub repository with a revision.
@@ -81,6 +82,7 @@ class Preset:
     sleep_endpoints: str = ""
     sleep_args: str = ""
     sleep_env: Mapping[str, str] = field(default_factory=dict)
+    plugin_args: str = ""
     adapters: AdapterEndpoints | None = None
     ready_path: str = "/health"
     served_name: str = "{name}"
@@ -183,6 +185,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         sleep_endpoints="vllm-sleep",
         sleep_args="--enable-sleep-mode",
         sleep_env={"VLLM_SERVER_DEV_MODE": "1"},
+        plugin_args="--sleep-mode-backend roost --worker-extension-cls roost_sleep.WorkerExtension",
         parallel=BATCHING_PARALLEL,
         # 59 s until the first response for 3.4 GiB of weights, with a warm compile cache, in vllm-project/vllm#20264.
         # Under Roost, vLLM 0.32 took 30-104 s to start models of up to 135M parameters on a busy CPU.

@@ -1,30 +1,29 @@
-"""Start a model's server and wait until it is ready. vLLM gets a spare and LMCache, and does without whichever makes its start fail."""
+"""Start a model's server and wait until it is ready. It gets the speedups that it can use, less any that make its start fail."""
 
 import asyncio
-import enum
 import math
-import re
 import secrets
+import signal
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.infra.http.client import HttpClient
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.timings import SpareUse
-from roost.worker.engines.command.command_line import CommandLine, template_of
+from roost.worker.engines.command.command_line import CommandLine, can_use_plugin, preset_of, sleeps, template_of
 from roost.worker.engines.command.crash_backoff import settings_of
 from roost.worker.engines.command.launch import Launch, launch_of, placeholder_values
 from roost.worker.engines.command.server_process import ServerProcess
+from roost.worker.engines.command.speedups import Speedup, Suspect, suspect_of, without
 from roost.worker.engines.command.startup import unless_stalled, wait_ready, watch_downloads, watch_work
 from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of
-from roost.worker.engines.command.vllm.cache_server import CONNECTOR_FLAG, NO_USAGE_REPORTS
+from roost.worker.engines.command.vllm.cache_server import NO_USAGE_REPORTS
 from roost.worker.engines.command.vllm.cache_servers import CacheServers
 from roost.worker.engines.command.vllm.spare_child import KEY
 from roost.worker.engines.command.vllm.spares import Spares, without_key
@@ -33,20 +32,7 @@ from roost.worker.engines.logs import ModelLog
 from roost.worker.engines.upstream.server import Server
 from roost.worker.tasks import task_scope
 
-USAGE_ERROR: Final = 2  # argparse's exit code
-# No speedup causes these errors, so a start without it would only waste a minute.
-_WRONG_SETTINGS: Final = re.compile(
-    r"available Mamba cache blocks|cannot be used with the tokenizer|invalid tool call parser|less than requested memory for kv \(-"
-)
-
 log = get_logger()
-
-
-class VllmSpeedup(enum.Enum):
-    """What a vLLM server can do without, in the order in which it is given up."""
-
-    SPARE = "spare"
-    LMCACHE = "LMCache"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +40,7 @@ class ReadyServer:
     """A server that has passed its readiness probe. `cache_scope` separates its KV caches in LMCache, and is "" without that."""
 
     process: ServerProcess
-    speedups: tuple[VllmSpeedup, ...] = ()
+    speedups: tuple[Speedup, ...] = ()
     spare_use: SpareUse | None = None
     cache_scope: str = ""
 
@@ -99,7 +85,7 @@ class ServerStarter:
         self.spares = Spares() if context.uses_spare else None
         self.cache = CacheServers(context.lmcache_bytes) if context.lmcache_bytes else None
         self._context = context
-        self._lacks: dict[str, tuple[object, set[VllmSpeedup]]] = {}  # what each model must do without, while it has these settings
+        self._lacks: dict[str, tuple[object, set[Speedup]]] = {}  # what each model must do without, while it has these settings
         self._logged: dict[str, str] = {}  # why each model cannot use LMCache
 
     def forget_failures(self) -> None:
@@ -113,48 +99,60 @@ class ServerStarter:
         """Return the launch of a spare for a vLLM model whose GPUs are chosen."""
         return without_key(self._launch(spec, template_of(spec).filled(placeholder_values(spec, self._context, None, 0, ""))))
 
-    def speedups_for(self, spec: ModelSpec) -> list[VllmSpeedup]:
+    def speedups_for(self, spec: ModelSpec) -> list[Speedup]:
         """Return what the model's next start will try."""
-        if not is_own_vllm(spec):
-            return []
-        offered = {VllmSpeedup.SPARE: self.spares is not None, VllmSpeedup.LMCACHE: self.cache is not None}
-        return [speedup for speedup in VllmSpeedup if offered[speedup] and speedup not in self._lacked_by(spec)]
+        offered = {
+            Speedup.SPARE: is_own_vllm(spec) and self.spares is not None,
+            Speedup.LMCACHE: is_own_vllm(spec) and self.cache is not None,
+            Speedup.WEIGHTS_FILE: can_use_plugin(spec) and self._context.sleep_folder is not None,
+            Speedup.SLEEP: sleeps(spec) and not spec.command,  # an entry's own command has the flags itself
+        }
+        return without([speedup for speedup in Speedup if offered[speedup]], *self._lacked_by(spec))
 
-    def disable(self, spec: ModelSpec, speedup: VllmSpeedup, why: str) -> None:
+    def _disable(self, spec: ModelSpec, speedup: Speedup, why: str) -> None:
         """Start the model without `speedup` from now on."""
         self._lacks[spec.name] = settings_of(spec), {speedup, *self._lacked_by(spec)}
-        log.warning(
-            "vllm_starts_without", model=spec.name, without=speedup.value, why=why, until="its settings change or models are reloaded"
-        )
+        until = "its settings change or models are reloaded"
+        log.warning("server_starts_without", model=spec.name, without=speedup.value, why=why, until=until)
 
-    def _lacked_by(self, spec: ModelSpec) -> set[VllmSpeedup]:
+    def crashed_unused(self, spec: ModelSpec, server: ReadyServer, why: str) -> None:
+        """Start the model without a speedup from now on, if one may have made its server crash before its first response."""
+        suspect = self._suspect(spec, server)
+        was_killed = server.process.exit_code == -signal.SIGKILL  # as a sleeper is when RAM runs out
+        if suspect is not None and not (was_killed and suspect.speedup is Speedup.SLEEP):
+            self._disable(spec, suspect.speedup, f"it crashed before its first response: {why}")
+
+    def _lacked_by(self, spec: ModelSpec) -> set[Speedup]:
         settings, speedups = self._lacks.get(spec.name, (None, set()))
         return speedups if settings == settings_of(spec) else set()
 
     async def start(self, request: ServerStartRequest) -> ReadyServer:
         """Start the server. A failed start leaves no process behind. Raises ModelLoadFailed, OSError."""
-        spec, suspect, speedups = request.spec, None, self.speedups_for(request.spec)
+        spec, speedups = request.spec, self.speedups_for(request.spec)
+        blamed: list[tuple[Suspect, str]] = []
         while True:
             clock = _AttemptClock(partial(self._context.on_download, spec))
             ready, why = await self._attempt(request, speedups, clock)
             if not why:
-                if suspect is not None:
-                    self.disable(spec, *suspect)
+                for each, cause in blamed:
+                    self._disable(spec, each.speedup, cause)
                 return ready
-            if self.cache is not None and VllmSpeedup.LMCACHE in ready.speedups and await self.cache.move_if_refused(spec.name):
-                log.info("vllm_start_retried", model=spec.name, why="its block size needs another LMCache server")
+            if self.cache is not None and Speedup.LMCACHE in ready.speedups and await self.cache.move_if_refused(spec.name):
+                log.info("server_start_retried", model=spec.name, why="its block size needs another LMCache server")
                 clock.discount(clock.elapsed_s)
                 continue
-            is_mistyped = ready.process.exit_code == USAGE_ERROR and CONNECTOR_FLAG not in why
-            if not ready.speedups or is_mistyped or self._has_wrong_settings(spec):
+            if (suspect := self._suspect(spec, ready)) is None:
                 raise ModelLoadFailed(spec.name, why)
-            suspect, speedups = (ready.speedups[0], why), list(ready.speedups[1:])
-            log.info("vllm_start_retried", model=spec.name, without=suspect[0].value)
+            blamed = [*((each, cause) for each, cause in blamed if each.is_named), (suspect, why)]
+            speedups = without(ready.speedups, suspect.speedup)
+            log.info("server_start_retried", model=spec.name, without=suspect.speedup.value)
             clock.discount(clock.elapsed_s)
 
-    def _has_wrong_settings(self, spec: ModelSpec) -> bool:
+    def _suspect(self, spec: ModelSpec, server: ReadyServer) -> Suspect | None:
         output = self._context.logs.get(spec.as_replica)
-        return output is not None and any(map(_WRONG_SETTINGS.search, output.of_last_run()))
+        lines = [] if output is None else output.of_last_run()
+        is_last_size = spec.gpu_setup is not None and spec.gpu_setup.is_retry
+        return suspect_of(server.speedups, lines, server.process.exit_code, is_last_size=is_last_size)
 
     def _launch(self, spec: ModelSpec, line: CommandLine) -> Launch:
         launch = launch_of(spec, line, self._context)
@@ -162,18 +160,19 @@ class ServerStarter:
             return replace(launch, environment={**launch.environment, **NO_USAGE_REPORTS})
         return launch
 
-    async def _attempt(self, request: ServerStartRequest, speedups: Sequence[VllmSpeedup], clock: _AttemptClock) -> tuple[ReadyServer, str]:
+    async def _attempt(self, request: ServerStartRequest, speedups: Sequence[Speedup], clock: _AttemptClock) -> tuple[ReadyServer, str]:
         """Start the server with those of `speedups` that are available. If that fails, stop it again and also return why."""
-        spec, arguments, launch = request.spec, request.line.command[1:], self._launch(request.spec, request.line)
+        spec, launch = request.spec, self._launch(request.spec, request.line)
+        arguments = _with_sleep_flags(spec, request.line.command[1:], speedups)
         if request.server.socket_path:  # an earlier attempt may have left it behind
             Path(request.server.socket_path).unlink(missing_ok=True)  # noqa: ASYNC240
         connector, scope, spare = tuple[str, ...](), "", None
-        if self.cache is not None and VllmSpeedup.LMCACHE in speedups and (scope := await self._scope(spec)):
+        if self.cache is not None and Speedup.LMCACHE in speedups and (scope := await self._scope(spec)):
             connector = await self.cache.server_for(spec.name).connector_arguments(launch)
             arguments = (*arguments, *_cap_beside_lmcache(spec))
             clock.discount(clock.elapsed_s)
         began_at = time.monotonic()
-        if self.spares is not None and VllmSpeedup.SPARE in speedups and (spare := await self.spares.take(without_key(launch))) is None:
+        if self.spares is not None and Speedup.SPARE in speedups and (spare := await self.spares.take(without_key(launch))) is None:
             clock.discount(clock.elapsed_s)
         origin = "" if spare is None else _origin_of(spare.use_by(began_at))
         output = self._context.logs.begin_run(spec.as_replica, request.line.command[0] + origin)
@@ -181,9 +180,11 @@ class ServerStarter:
             ready = ReadyServer(launch.start((*arguments, *connector), output, request.held, launcher=request.launcher))
         else:
             request.held.enter_context(spare.held)
-            ready = ReadyServer(spare.process, (VllmSpeedup.SPARE,), spare.use_by(began_at))
+            ready = ReadyServer(spare.process, (Speedup.SPARE,), spare.use_by(began_at))
         if connector:
-            ready = replace(ready, speedups=(*ready.speedups, VllmSpeedup.LMCACHE))
+            ready = replace(ready, speedups=(*ready.speedups, Speedup.LMCACHE))
+        for_sleep = without(speedups, Speedup.SPARE, Speedup.LMCACHE)
+        ready = replace(ready, speedups=(*ready.speedups, *for_sleep))
         try:
             if spare is not None:
                 await spare.serve((*arguments, *connector), launch.environment[KEY], output)
@@ -211,7 +212,7 @@ class ServerStarter:
             return ""
 
     async def _wait_ready(self, request: ServerStartRequest, server: ReadyServer, clock: _AttemptClock, output: ModelLog) -> str:
-        """Return why the server has not become ready, or "". One with speedups gives up early enough for a start without them."""
+        """Return why the server has not become ready, or "". One with a spare or LMCache, which may hang, gives up early."""
         timeout_s = float(request.spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
         limit_s = self._context.trial_timeout_s(request.spec)
         async with task_scope() as tasks:
@@ -221,7 +222,8 @@ class ServerStarter:
                 tasks.create_task(watch_work(request.spec, server.process, output, on_idle)),
             ]
             probing = wait_ready(server.process, request.client, request.server, request.line.ready_path, timeout_s)
-            why = await (unless_stalled(server.process, probing, lambda: clock.elapsed_s > limit_s) if server.speedups else probing)
+            is_trial = bool(without(server.speedups, Speedup.SLEEP))
+            why = await (unless_stalled(server.process, probing, lambda: clock.elapsed_s > limit_s) if is_trial else probing)
             for task in watching:
                 task.cancel()
         return why
@@ -232,6 +234,17 @@ class ServerStarter:
             await self.spares.drop()
         if self.cache is not None:
             await self.cache.close()
+
+
+def _with_sleep_flags(spec: ModelSpec, arguments: Sequence[str], speedups: Sequence[Speedup]) -> tuple[str, ...]:
+    """Return a server's arguments with the plug-in's flags, or without the preset's flags for sleep, as `speedups` say."""
+    words = list(arguments)
+    if Speedup.WEIGHTS_FILE in speedups:
+        words += preset_of(spec).plugin_args.split()
+    elif Speedup.SLEEP not in speedups and sleeps(spec) and not spec.command:
+        for flag in preset_of(spec).sleep_args.split():
+            words.remove(flag)
+    return tuple(words)
 
 
 def _cap_beside_lmcache(spec: ModelSpec) -> tuple[str, ...]:
