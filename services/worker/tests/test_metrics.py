@@ -100,8 +100,9 @@ roost_tokens_generated_total{model="a"} 1.0
 
 
 def exposition(registry: CollectorRegistry) -> str:
+    """Return the series, without those that test_sleep_metrics.py checks."""
     lines = generate_latest(registry).decode().splitlines()
-    return "".join(f"{line}\n" for line in sorted(lines) if not re.search(r"^#|_bucket|_created", line))
+    return "".join(f"{line}\n" for line in sorted(lines) if not re.search(r"^#|_bucket|_created|^roost_sleep|^roost_wake_", line))
 
 
 def state(source: GpuSource = GpuSource.BUSY_SLOTS) -> WorkerState:
