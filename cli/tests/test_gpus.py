@@ -121,9 +121,7 @@ def test_the_gpu_check_times_each_kind_of_wake_and_allows_moves_only_after_one_h
     gpus = StandInGpus(tmp_path / "gpus", [400 * MB, 400 * MB, 300 * MB], llama_cpp=False).set_driver(13000).install(monkeypatch)
     gpus.checkpoint_fault(*fault)
     vllm = StandInVllm(tmp_path / "vllm")
-    (tmp_path / "models.toml").write_text(
-        vllm.entry("a", 'options.sleep = true\noptions.env.VLLM_STAND_IN_TEXT = "the same"', size="320MB")
-    )
+    (tmp_path / "models.toml").write_text(vllm.entry("a", 'options.env.VLLM_STAND_IN_TEXT = "the same"', size="320MB"))
     code, view = roost_on(gpus, "doctor", "--gpu", "--models", tmp_path / "models.toml", ROOST_WORKER_VLLM_SPARE="false")
     assert code == 0, view
     assert {each["step"]: each["state"] for each in view["wakes"]} == {"ram": "on", "disk": "off", "park": park, "move": move}

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import subprocess
 import sys
 from dataclasses import replace
 
@@ -27,6 +28,40 @@ from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="the driver checkpoints only on Linux")]
 SIZES = [400 * MB, 400 * MB, 400 * MB]
+# Two processes with a CUDA context each, and a forked one that has only inherited the device. None ends at SIGTERM.
+SERVER_OF_THREE = """
+import os, runpy, signal, sys, time
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+is_first = os.fork()
+runpy.run_path(sys.argv[1])["Ledger"]().allocate(0, 1000)
+if is_first:
+    os.fork()
+time.sleep(900)
+"""
+# Parks that server, and then hangs in its restore.
+WORKER = """
+import asyncio, os, sys
+from stand_in_gpus import ledger
+from roost.cluster.catalogue import parse_catalogue
+from roost.worker.engines.command.command_line import CommandLine
+from roost.worker.engines.command.parking.calls import CheckpointCalls
+from roost.worker.engines.command.parking.server_parking import ParkingSupport, ServerParking
+from roost.worker.engines.command.server_process import ServerProcess
+from roost.worker.engines.command.sleep.failed_steps import FailedSteps
+
+async def main():
+    spec = parse_catalogue('[models.a]\\ncommand = ["server", "{port}"]', "models.toml").get("a")
+    line = CommandLine((sys.executable, "-S", "-c", sys.argv[1], ledger.__file__), (), {}, "", "")
+    process = ServerProcess(line, os.environ, 600, sys.stderr.buffer, None)
+    while len(ledger.Ledger().holders(0)) < 2 or len(process.tree()) < 4:
+        await asyncio.sleep(0.01)
+    parking = ServerParking(spec, process, CheckpointCalls(os.environ), ParkingSupport(), FailedSteps(None).of(spec, ""))
+    parking.device = "0"
+    await parking.park()
+    await parking.unpark("0")
+
+asyncio.run(main())
+"""
 CARDS = [GpuDevice(f"gpu{at}", str(at), "Stand-in GPU", size) for at, size in enumerate(SIZES)]
 
 
@@ -38,7 +73,7 @@ class Machine:
         self.engine = CommandEngine(EngineContext(files=ModelStore(Catalogue(), folder / "models")))
 
     def spec(self, name="a", cards=(0,), more=""):
-        entry = self.vllm.entry(name, f"options.sleep = true\n{more}", size="200MB").replace("stop_timeout_s = 0.5", "stop_timeout_s = 600")
+        entry = self.vllm.entry(name, more, size="200MB").replace("stop_timeout_s = 0.5", "stop_timeout_s = 600")
         setup = setup_on(cards, GpuSetup(reserved_bytes=100 * MB), CARDS, CUDA_VARIABLE)
         return replace(parse_catalogue(entry, "models.toml").get(name), gpu_setup=setup)
 
@@ -101,15 +136,43 @@ async def test_a_parked_server_moves_between_gpus_and_a_move_that_the_driver_ign
 async def test_a_failure_of_the_driver_stops_the_server_at_once_and_is_not_repeated(machine, monkeypatch, step, fault):
     if fault == "hang":
         monkeypatch.setattr(calls, "TIMEOUT_S", 1.0)
-    model = await machine.sleeper(more='args = ["ignore_term"]')
+    model, sibling = [await machine.sleeper(more='args = ["ignore_term"]') for _ in range(2)]
     machine.gpus.checkpoint_fault(step, fault)
     with pytest.raises(EngineFailed):  # noqa: PT012
         await model.park()
         await model.unpark("0")
     await asyncio.wait_for(model.close(), HANG_TIMEOUT_S)
-    assert (machine.used(), machine.gpus.parked()) == ([0, 0, 0], set())
-    assert not (await machine.engine.load(machine.spec(more='args = ["ignore_term"]'))).can_park
-    psutil.Process(machine.vllm.pids("serve")[-1]).kill()
+    sibling_pid = machine.vllm.pids("serve")[-1]
+    holders, parked = machine.gpus.holders(0), machine.gpus.parked()
+    psutil.Process(sibling_pid).kill()
+    assert (set(holders), parked, sibling.can_park) == ({sibling_pid}, set(), False)
+
+
+async def until(condition):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+
+def has_ended(process):
+    try:
+        return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+async def test_every_process_with_a_context_is_parked_and_a_killed_worker_leaves_none_behind(machine):
+    machine.gpus.checkpoint_fault("Restore", "hang")
+    code = f"import sys; sys.path += {sys.path!r}\n{WORKER}"
+    with subprocess.Popen([sys.executable, "-c", code, SERVER_OF_THREE]) as worker:  # noqa: ASYNC220
+        try:
+            await until(lambda: worker.poll() is not None or any(step == "Restore" for _, step, _ in machine.gpus.checkpoint_calls()))
+            family = psutil.Process(worker.pid).children(recursive=True)
+            assert (len(machine.gpus.parked()), machine.gpus.used(0)) == (2, 0)
+        finally:
+            worker.kill()
+    await until(lambda: all(map(has_ended, family)))
+    (machine.gpus.folder / "checkpoint_calls").unlink()  # nobody may have reaped the caller yet
 
 
 async def test_a_driver_that_refuses_every_process_costs_one_failure(machine):

@@ -89,7 +89,7 @@ class GpuTrial:
     gpus: list[LocalGpu]
     findings: list[Finding]
     loads: list[TrialLoad] = field(default_factory=list)
-    steps: list[TrialStep] = field(default_factory=list)  # empty unless its server can sleep
+    steps: list[TrialStep] = field(default_factory=list)  # empty for the built-in llama.cpp
     compared_tokens: int = 0  # of the model's, that the CPU agrees with
 
     @property

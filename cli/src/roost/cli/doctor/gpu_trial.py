@@ -258,7 +258,7 @@ async def _try_load(trial: GpuTrial, runtime: Runtime, reader: GpuReader | None,
             break
     sizes = f"estimated {format_size(load.estimated_bytes)}, counted {format_size(counted)}, measured {format_size(measured)}"
     report(f"  {', '.join(load.gpus)}: {sizes}")
-    if tries_sleep and isinstance(server, CommandModel) and server.can_sleep:
+    if tries_sleep and isinstance(server, CommandModel):
         await SleepTrial(trial, server, reader, partial(_text, model, runtime), report).run(load)
     runtime.unpin(model)
     await runtime.unload(model, when_free=True)

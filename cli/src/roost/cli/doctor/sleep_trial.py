@@ -48,6 +48,10 @@ class SleepTrial:
     async def run(self, load: TrialLoad) -> None:
         """Try the steps in order, and expect the text of `load` after each. A failure leaves the server unusable, and ends the trial."""
         self._text, self._gpu_bytes = load.text, load.measured_bytes
+        if not self._model.can_sleep:
+            why = "its server has no sleep mode, `options.sleep` is false, or a sleep has failed before"
+            self._add(TrialStep(SleepStep.RAM, "off", why=why))
+            return
         steps = {
             SleepStep.RAM: self._from_ram,
             SleepStep.DISK: self._from_disk,
@@ -58,10 +62,13 @@ class SleepTrial:
         for step, attempt in steps.items():
             result = TrialStep(step, "untested", why="an earlier step has failed") if has_failed else await self._try(step, attempt)
             has_failed = has_failed or result.state == "failed"
-            self._trial.steps.append(result)
-            self._report(f"  {result}")
+            self._add(result)
         if self._same_type:
             self._record_move(has_passed=not has_failed)
+
+    def _add(self, result: TrialStep) -> None:
+        self._trial.steps.append(result)
+        self._report(f"  {result}")
 
     async def _try(self, step: SleepStep, attempt: Callable[[], Awaitable[tuple[float, float]]]) -> TrialStep:
         name = self._trial.model

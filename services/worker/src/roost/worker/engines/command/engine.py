@@ -40,7 +40,7 @@ from roost.worker.engines.command.model import MEASURE_S, CommandModel, StartedS
 from roost.worker.engines.command.parking.calls import CheckpointCalls
 from roost.worker.engines.command.parking.server_parking import ParkingSupport, ServerParking, parking_support
 from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
-from roost.worker.engines.command.sleep.failed_steps import FailedSteps, SwapStep
+from roost.worker.engines.command.sleep.failed_steps import FailedSteps
 from roost.worker.engines.command.sleep.server_sleep import ServerSleep, server_version
 from roost.worker.engines.command.sleep.weights_file import WeightsFiles
 from roost.worker.engines.command.speedups import Speedup
@@ -263,11 +263,7 @@ class CommandEngine:
         failed = self._failed_steps.of(spec, "") if sleep is None else sleep.failed
         if Speedup.LMCACHE in ready.speedups:
             support = ParkingSupport("it shares GPU memory with LMCache")
-        elif why := failed.why_failed(SwapStep.PARK):
-            support = ParkingSupport(why)
-        elif failed.why_failed(SwapStep.MOVE):
-            support = replace(support, may_move=False)
-        return ServerParking(spec, ready.process, self._checkpoints, support, lambda step, why: failed.record(SwapStep(step), why))
+        return ServerParking(spec, ready.process, self._checkpoints, support, failed)
 
     def _slot_folder(self, spec: ModelSpec, template: CommandLine, held: ExitStack) -> SlotFolder | None:
         """Create the folder for `{slot_folder}`, if the command has it. `held` removes it. Raises ModelLoadFailed."""

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,11 +17,10 @@ from roost.infra.telemetry.logs import get_logger
 from roost.worker.engines.command.parking.calls import CheckpointCalls, CheckpointFailed
 from roost.worker.engines.command.parking.gpus import MIN_CUDA_TO_PARK, GpuOccupancy, driver_of, may_move, occupancy_of
 from roost.worker.engines.command.server_process import ServerProcess
+from roost.worker.engines.command.sleep.failed_steps import ModelSteps, SwapStep
 from roost.worker.timeouts import scaled_timeout
 
 NVML_TIMEOUT_S: Final = 10.0
-PARK: Final = "park"
-MOVE: Final = "move"
 _CUDA_DEVICE: Final = "nvidia-uvm"  # CUDA keeps it open, and NVML does not
 _MPS_PIPES: Final = "/tmp/nvidia-mps"  # noqa: S108  # the default of CUDA_MPS_PIPE_DIRECTORY
 
@@ -56,36 +55,27 @@ def parking_support(spec: ModelSpec, environment: Mapping[str, str]) -> ParkingS
 
 
 class ServerParking:
-    """Parks and restores one server, which is on the GPU `device`. `on_failure` gets the step that has failed, PARK or MOVE, and why."""
+    """Parks and restores one server, which is on the GPU `device`. The driver's failures are recorded in `failed`."""
 
     def __init__(
-        self,
-        spec: ModelSpec,
-        process: ServerProcess,
-        calls: CheckpointCalls,
-        support: ParkingSupport,
-        on_failure: Callable[[str, str], None],
+        self, spec: ModelSpec, process: ServerProcess, calls: CheckpointCalls, support: ParkingSupport, failed: ModelSteps
     ) -> None:
         self.device = spec.gpu_setup.devices[0] if spec.gpu_setup and spec.gpu_setup.devices else ""
         self._model = spec.name
         self._process = process
         self._calls = calls
         self._support = support
-        self._on_failure = on_failure
+        self._failed = failed
         self._locked: Sequence[psutil.Process] = ()  # from the first call into the driver until a restore has succeeded
 
     @property
     def why_not(self) -> str:
         """Why the server cannot be parked, or ""."""
-        return self._support.why_not or self._calls.why_unsupported
+        return self._support.why_not or self._calls.why_unsupported or self._failed.why_failed(SwapStep.PARK)
 
     @property
     def can_move(self) -> bool:
-        return self._support.may_move and not self.why_not
-
-    @property
-    def is_parked(self) -> bool:
-        return bool(self._locked)
+        return self._support.may_move and not (self.why_not or self._failed.why_failed(SwapStep.MOVE))
 
     async def park(self) -> None:
         """Checkpoint every process of the server that uses CUDA. Raises EngineFailed."""
@@ -100,7 +90,7 @@ class ServerParking:
                 raise CheckpointFailed("none of its processes uses CUDA")  # noqa: TRY301
             pids = await self._calls.checkpoint([each.pid for each in self._locked])
         except CheckpointFailed as error:
-            raise self._failed(PARK, f"its server could not be parked: {error}") from error
+            raise self._failure(SwapStep.PARK, f"its server could not be parked: {error}") from error
         self._locked = [each for each in self._locked if each.pid in pids]
         log.info("server_parked", model=self._model, processes=len(pids), elapsed_s=round(time.monotonic() - began_at, 3))
 
@@ -122,7 +112,7 @@ class ServerParking:
             why = f"its parked server could not be restored: {error}"
             if error.is_out_of_memory:  # another program has taken the room, which says nothing about the next time
                 raise EngineFailed(self._model, why) from error
-            raise self._failed(MOVE if is_move else PARK, why) from error
+            raise self._failure(SwapStep.MOVE if is_move else SwapStep.PARK, why) from error
         self._locked, self.device = (), device
         log.info("server_unparked", model=self._model, device=device, has_moved=is_move, elapsed_s=round(time.monotonic() - began_at, 3))
 
@@ -140,9 +130,9 @@ class ServerParking:
         except psutil.Error:
             return True
 
-    def _failed(self, step: str, why: str) -> EngineFailed:
+    def _failure(self, step: SwapStep, why: str) -> EngineFailed:
         if not self._has_died():
-            self._on_failure(step, why)
+            self._failed.record(step, why)
         return EngineFailed(self._model, why)
 
     def _cuda_processes(self) -> list[psutil.Process]:
