@@ -11,8 +11,8 @@ from roost.worker.engines.interface import Finished, GeneratedToken
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
 
-def forward(model, request_id="", *, is_stream=True):
-    body = json.dumps({"prompt": "x", "max_tokens": 5, "stream": is_stream}).encode()
+def forward(model, request_id="", *, is_stream=True, prompt="x"):
+    body = json.dumps({"prompt": prompt, "max_tokens": 5, "stream": is_stream}).encode()
     http = HttpRequest("/v1/completions", body, is_stream=is_stream, can_continue=True)
     return model.forward(UpstreamBody(http, "tiny", openai_spec("http://127.0.0.1:9")), request_id, None)
 
