@@ -12,7 +12,7 @@ from roost.cluster.memory.pools import Footprint
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, GpuSetup, ModelSpec
 from roost.cluster.models.gpu_flags import GpuFlags, gpu_flags_of, parallel_flags_of
 from roost.infra.gguf.header import BadGguf
-from roost.worker.engines.command.command_line import counts_free_memory, preset_of, reserves_gpu_memory, server_kind, wants_sleep
+from roost.worker.engines.command.command_line import counts_free_memory, preset_of, reserves_gpu_memory, server_kind
 from roost.worker.engines.gguf.memory import ALL_LAYERS
 from roost.worker.engines.gguf.settings import stated_layers
 from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES, stated_fraction
@@ -134,7 +134,7 @@ def _server_layout(spec: ModelSpec, facts: Facts, space: GpuSpace, size_bytes: i
         gpu_bytes = min(gpu_bytes, capacity)  # an uneven split may put more on a larger GPU
         host_bytes = max(0, size_bytes - gpus * weights)
     # A sleeper's neighbours need space, and a start that shows an estimate's error needs a known limit.
-    needs_limit = bool(fraction or wants_sleep(spec) or facts.findings.needs_whole)
+    needs_limit = bool(fraction or spec.options.get("sleep") or facts.findings.needs_whole)
     is_uncapped = is_whole and spec.preset == "vllm" and not (spec.command or needs_limit)
     setup = GpuSetup(reserved_bytes=weights, is_uncapped=is_uncapped, stages=_stages(spec, facts, flags, gpus))
     return Footprint(gpus, gpu_bytes, host_bytes), setup
