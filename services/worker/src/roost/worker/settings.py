@@ -200,10 +200,10 @@ class WorkerSettings(ServiceSettings):
         description="seconds without progress before the download, copy or conversion of a model's files fails",
     )
     max_sleepers: int = Field(
-        4,
+        1024,
         ge=0,
         le=1024,
-        description="most evicted models that may sleep instead of being stopped; unless set, for each GPU; 0 disables sleep",
+        description="most evicted models that may sleep instead of being stopped; by default only memory limits them; 0 disables sleep",
     )
     threads: int = Field(0, ge=0, le=256, description="CPU threads per model; 0 for the usable physical cores, divided by --local-workers")
     local_workers: int = Field(1, ge=1, le=1024, description="workers that divide this machine's cores, if --threads is 0")
@@ -300,10 +300,6 @@ class WorkerSettings(ServiceSettings):
     def shared_budget(self) -> SharedBudget | None:
         """The RAM that this worker shares with others, or None if its budget is its own."""
         return self._shared_budget
-
-    def sleepers_for(self, gpus: int) -> int:
-        """Return how many models may sleep on a worker with so many GPUs."""
-        return self.max_sleepers if "max_sleepers" in self.model_fields_set else self.max_sleepers * max(1, gpus)
 
     @property
     def memory_budget_bytes(self) -> int:

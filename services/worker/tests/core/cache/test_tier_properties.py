@@ -7,18 +7,17 @@ from pool_driver import GPU_BYTES, HOST_BYTES, NAMES, QUEUE, SLOTS, TENANTS, Poo
 
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
-from roost.worker.core.cache.residency import Stage, StartFetch, StopFetch
+from roost.worker.core.cache.residency import Park, Parking, Stage, StartFetch, StopFetch
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.tiers import ModelFiles
 
-MAX_SLEEPERS = 4
-
 
 class TierDriver(PoolDriver):
-    """Every model that runs on GPUs can sleep, and keeps 10 bytes of each GPU and 20 of the host."""
+    """Every model that runs on GPUs can sleep, and keeps 10 bytes of each GPU and 20 of the host. `parking` applies on 1 GPU."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, parking=None):
         super().__init__(seed)
+        self.parking, self.parks, self.starts = parking, 0, []
         self.fetching, self.fetched, self.wakes = [], 0, 0
         self.reports = ReportBuilder(self.core, epoch=1)
 
@@ -29,6 +28,9 @@ class TierDriver(PoolDriver):
                 self.fetching.append(residency)
             case StopFetch(residency):
                 self.fetching.remove(residency)
+            case Park(residency):
+                self.parks += 1
+                self.closing.append(residency)
 
     def is_in_progress(self):
         return super().is_in_progress() or self.fetching
@@ -37,6 +39,8 @@ class TierDriver(PoolDriver):
         if residency in self.held:
             self.held.remove(residency)
             self.wakes += 1
+        else:
+            self.starts.append(residency.model)
         super().start(residency)
 
     def end_load(self):
@@ -46,14 +50,19 @@ class TierDriver(PoolDriver):
         elif self.loading:
             residency = self.take(self.loading)
             asleep = holding(residency.footprint._replace(gpu_bytes=10, host_bytes=20)) if residency.footprint.gpus else None
+            residency.parking = self.parking if residency.footprint.gpus == 1 else None
+            residency.keeps_ram = self.parking is not None
             self.core.lifecycle.loaded(residency, 2, self.now, asleep=asleep)
 
     def end_close(self):
         if going_to_sleep := [each for each in self.closing if each.awake is not None]:
             self.closing.remove(residency := going_to_sleep[0])
-            self.core.lifecycle.slept(residency, holding(residency.footprint._replace(gpu_bytes=10, host_bytes=20)), self.now)
+            self.core.lifecycle.slept(residency, residency.asleep or residency.holding, self.now)
         else:
             super().end_close()
+
+    def park_unlikely(self):
+        self.core.lifecycle.park_unlikely(self.now)
 
     def fail_sleep(self):
         super().end_close()
@@ -73,11 +82,11 @@ class TierDriver(PoolDriver):
 
 @pytest.mark.parametrize("seed", seeds(30, rest=pytest.mark.theory))
 @pytest.mark.parametrize("tenants", [(), TENANTS], ids=["no tenants", "tenants"])
-def test_budgets_and_reports_hold_while_models_sleep_and_are_fetched(seed, tenants):
-    driver = TierDriver(seed)
+def test_budgets_and_reports_hold_while_models_sleep_are_parked_and_are_fetched(seed, tenants):
+    driver = TierDriver(seed, (None, Parking(), Parking(can_move=True))[seed % 3])
     driver.tenants = tenants
     faults = driver.cancel, driver.fail_load, driver.pin, driver.unpin, driver.unload, driver.fail_sleep, driver.lose_sleeper
-    for _ in driver.run(800, *faults, driver.remove_file, driver.remove_file, driver.fail_fetch):
+    for _ in driver.run(800, *faults, driver.park_unlikely, driver.remove_file, driver.remove_file, driver.fail_fetch):
         host, *cards = driver.used()
         assert host <= HOST_BYTES
         assert max(cards) <= GPU_BYTES
@@ -85,7 +94,7 @@ def test_budgets_and_reports_hold_while_models_sleep_and_are_fetched(seed, tenan
         asleep = {each.model for each in driver.held if each.stage is Stage.ASLEEP}
         assert {name for name, each in stored.items() if each.tier is StorageTier.ASLEEP} == asleep
         assert {name for name, each in stored.items() if each.tier is StorageTier.FETCHING} == {each.model for each in driver.fetching}
-        assert len(asleep) <= MAX_SLEEPERS
+        assert not any(each.footprint.gpu_bytes for each in driver.held if each.stage is Stage.ASLEEP and each.is_parked)
     driver.step(driver.unpin)
     driver.settle()
     assert not driver.waiting
@@ -104,6 +113,28 @@ def test_no_request_starves_while_models_sleep(seed):
     assert driver.wakes
     assert not driver.rejected
     assert most_overtaken <= 4 * (SLOTS + QUEUE) < len(driver.served) / 2
+
+
+def visit(driver, names):
+    for name in names:
+        driver.step(lambda: driver.arrive(name))  # noqa: B023
+        driver.settle()
+        driver.step(driver.park_unlikely)
+        driver.settle()
+
+
+@pytest.mark.parametrize("can_move", [False, True])
+def test_a_server_is_parked_for_a_model_that_needs_whole_gpus_and_never_starts_again(can_move):
+    driver = TierDriver(0, Parking(can_move))
+    visit(driver, ["half", "four-whole"] * 3)
+    assert driver.starts.count("half") == 1
+    assert driver.parks == 3
+
+
+def test_models_that_take_turns_swap_without_parking_if_their_residues_fit():
+    driver = TierDriver(0, Parking())
+    visit(driver, ["large", "four"] * 4)
+    assert (sorted(driver.starts), driver.parks) == (["four", "large"], 0)
 
 
 def test_a_fetch_takes_no_memory_and_evicts_nothing_until_it_ends():

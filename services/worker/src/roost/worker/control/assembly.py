@@ -74,6 +74,7 @@ from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.hosting.model_host import LoadReports, ModelHost
 from roost.worker.hosting.ram_ledger import RamLedger
 from roost.worker.hosting.ram_sharing import RamSharing
+from roost.worker.hosting.sleep_disk import SleepDisk
 from roost.worker.hosting.weights_guard import WeightsGuard
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_files.download.hub_cache import HubCache
@@ -151,7 +152,7 @@ class WorkerModels:
             settings.aging_s,
             settings.eviction,
             pools,
-            settings.sleepers_for(len(pools[1:])),
+            settings.max_sleepers,
             settings.protect_s,
         )
         self.conversations = ConversationStore(
@@ -196,7 +197,9 @@ class WorkerModels:
 
         history, self.file_server = ModelHistory(metrics, clock, around.on_event), FileServer(store)
         hub_cache = self._hub_cache = HubCache(os.environ, models_dir)
-        hub_cache.make_space = UnnamedFiles(models_dir, hub_cache, lambda: cluster.file.catalogue, cluster.uploaded_sources).make_space
+        unnamed = UnnamedFiles(models_dir, hub_cache, lambda: cluster.file.catalogue, cluster.uploaded_sources)
+        sleep_disk = SleepDisk(driver, models_dir / "sleep", clock)
+        hub_cache.make_space = lambda size_bytes: unnamed.make_space(size_bytes) | sleep_disk.make_space(size_bytes)
         store.make_space_with(hub_cache.make_space)
         self._fetcher = Fetcher(
             driver, store, self.file_server, recipes, history, self._peer_copier(settings, cluster), hub_cache=hub_cache, changes=changes
@@ -216,6 +219,7 @@ class WorkerModels:
             reports,
             devices=DeviceChecks(self.gpu_health, recipes, core.cache.budget, gpus),
             weights=weights,
+            disk=sleep_disk,
             clock=clock,
             load_timeout_s=settings.load_timeout_s,
             sharing=self._sharing,

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from roost.cluster.errors import RoostError
 from roost.cluster.values import value
-from roost.worker.core.cache.residency import Close, StartFetch, StartLoad, StopFetch
+from roost.worker.core.cache.residency import Close, Park, StartFetch, StartLoad, StopFetch
 from roost.worker.core.jobs import Holder, Job, Preload
 
 
@@ -56,4 +56,4 @@ class ReportChange:
 
 STATE_CHANGED, LOAD_CHANGED = ReportChange(is_load_only=False), ReportChange(is_load_only=True)
 
-Effect = Grant | Preempt | StartFetch | StopFetch | StartLoad | Close | Ready | Reject | ExpectLoad | ReportChange
+Effect = Grant | Preempt | StartFetch | StopFetch | StartLoad | Close | Park | Ready | Reject | ExpectLoad | ReportChange

@@ -7,7 +7,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.models.tiers import WAKE_BYTES_PER_S
 from roost.scheduler.cost.caches import RESTORE_BYTES_PER_S
 from roost.scheduler.cost.estimates import NEVER_MEASURED
-from roost.worker.core.cache.residency import Residency
+from roost.worker.core.cache.residency import Residency, WakeKind
 from roost.worker.core.timings import MIN_OVERDUE_S, MeasuredTimes, overdue_after_s
 
 OVERDUE_LOADS: Final = 3.0
@@ -15,7 +15,10 @@ HUNG_IDLE_S: Final = 60.0  # a start that waits for a slow hub does not pause th
 TRIAL_LOADS: Final = 5
 MIN_TRIAL_S: Final = 600.0  # a start that must compile again takes minutes, however short the others were
 TRIAL_SHARE: Final = 0.5
+UNPARK_S: Final = 0.9  # measured for vLLM on an H200
+DISK_BYTES_PER_S: Final = 2e9  # likewise
 MEDIAN_STEP_S: Final = 5.0  # of traced agents; a model's first requests, such as for a title, are often shorter
+PLAIN_WAKE: Final = WakeKind(is_from_disk=False, is_parked=False)
 
 
 class RemainingStart(NamedTuple):
@@ -47,7 +50,22 @@ class TimeEstimates:
         """Return the expected total seconds to make this model ready: its wake-up time if it was asleep, otherwise its load time."""
         if residency.awake is None:
             return self.load_s(residency.model)
-        return self._times.timings.get(residency.model, NEVER_MEASURED).wake_time_s or residency.awake.size_bytes / WAKE_BYTES_PER_S
+        kind, measured = residency.wake_kind, residency.wake_times_s
+        if kind in measured and (residency.file_bytes or kind.is_parked):
+            return measured[kind]
+        if residency.file_bytes:
+            wake_s = measured.get(PLAIN_WAKE) or residency.file_bytes / WAKE_BYTES_PER_S
+        else:
+            wake_s = self._times.timings.get(residency.model, NEVER_MEASURED).wake_time_s or residency.awake.size_bytes / WAKE_BYTES_PER_S
+        wake_s += (residency.file_bytes - residency.cached_bytes) / DISK_BYTES_PER_S
+        return wake_s + UNPARK_S if kind.is_parked else wake_s
+
+    def saved_by_sleep_s(self, residency: Residency) -> float:
+        """Return by how much a server's wake is quicker than a new start."""
+        if residency.model not in self._catalogue:
+            return 0.0
+        wake_s = self.reload_s(residency.model, residency) if residency.awake is None else self.start_s(residency)
+        return self.load_s(residency.model) - wake_s
 
     def reload_s(self, name: str, residency: Residency | None) -> float:
         """Return the expected seconds until a model is ready again after an eviction. One that can sleep only has to wake."""

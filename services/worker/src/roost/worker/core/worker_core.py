@@ -35,6 +35,7 @@ from roost.worker.core.cache.budget import RemedyOf
 from roost.worker.core.cache.eviction import EVICTIONS
 from roost.worker.core.cache.model_cache import PROTECT_S, ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
+from roost.worker.core.cache.sleepers import NO_SLEEPER_LIMIT
 from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.concurrency import CPU_SLOTS
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order
@@ -81,7 +82,7 @@ class Capacity:
     aging_s: float = 10.0
     eviction: str = "lru"
     pools: tuple[MemoryPool, ...] = ()  # the host pool and one per GPU, within the total of `memory_bytes`
-    max_sleepers: int = 4
+    max_sleepers: int = NO_SLEEPER_LIMIT
     protect_s: float = PROTECT_S  # see `ModelCache`
 
 
@@ -132,6 +133,7 @@ class WorkerCore:
             keeps=self._is_kept,
             pools=capacity.pools,
             max_sleepers=capacity.max_sleepers,
+            saved_s=self.expected.saved_by_sleep_s,
             port_of=self._port_of,
             aging_s=capacity.aging_s,
             protect_s=capacity.protect_s,

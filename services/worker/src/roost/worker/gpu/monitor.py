@@ -47,6 +47,7 @@ class ModelGpuUsage:
     idle_since: Callable[[], float | None] = lambda: None  # None while it has requests
     seen_idle_since: float | None = None  # the same before the last reading; while both agree, it has not grown
     awake: dict[int, int] | None = None  # while it sleeps: what was measured before
+    frees_at_once: bool = False  # its last measured sleep had freed its memory by the time that the call returned
     pid: int = 0  # 0 if unknown
     has_served: Callable[[], bool] = lambda: False
     measured: dict[int, int] = field(default_factory=dict)
@@ -66,6 +67,14 @@ class ModelGpuUsage:
         if self.is_listed or self.awake is not None:
             return 0
         return max(0, self.limit_bytes.get(gpu, 0) - self.bytes_on(gpu))
+
+    def move_to(self, gpu: int) -> None:
+        """Follow a parked server from its only GPU to another."""
+        [old] = self.cards
+        self.cards = (gpu,)
+        for by_gpu in (self.limit_bytes, self.measured, self.awake or {}, self.surplus_bytes, self.other_bytes, self.peak_bytes):
+            if old in by_gpu:
+                by_gpu[gpu] = by_gpu.pop(old)
 
     @property
     def may_have_grown(self) -> bool:
@@ -292,30 +301,50 @@ class GpuMonitor:
     async def shrink(self, usage: ModelGpuUsage, change: Callable[[], Awaitable[None]], expected_bytes: int) -> int:
         """Put a model in sleep mode, wait for its GPU memory to be freed, and return the bytes per GPU that it still uses.
 
-        `change` is the callback that moves the weights off the GPUs.
+        `change` is the callback that moves the weights off the GPUs. A swap waits for this, so a server that has once freed its memory
+        at once is taken to keep `expected_bytes` again. The periodic samples correct that.
         """
-        await self.sample()
+        if not usage.frees_at_once:
+            await self.sample()
         is_alone = not any(self._changing[gpu] for gpu in usage.cards)
         with self._change(usage.cards):
             changes = [self._changes[gpu] for gpu in usage.cards]
             usage.awake = dict(usage.measured)
+            awake_bytes = max(map(usage.bytes_on, usage.cards))
             await change()
             usage.changes, deadline = None, asyncio.get_running_loop().time() + SHRINK_TIMEOUT_S
+            if usage.frees_at_once:
+                usage.measured = dict.fromkeys(usage.cards, expected_bytes)
+                return expected_bytes
+            freed_at_bytes = expected_bytes + (1 - RELEASED_SHARE) * max(0, awake_bytes - expected_bytes)
+            is_first = True
             while True:
                 is_read = await self.sample()
                 is_alone = is_alone and changes == [self._changes[gpu] for gpu in usage.cards]
                 if not (is_read and usage.is_listed):  # else the sample has measured the model
                     usage.measured = {gpu: self._unexplained(gpu, usage) if is_read and is_alone else expected_bytes for gpu in usage.cards}
                 kept_bytes = max(map(usage.bytes_on, usage.cards))
-                if kept_bytes <= expected_bytes or asyncio.get_running_loop().time() >= deadline:
+                if kept_bytes <= freed_at_bytes or asyncio.get_running_loop().time() >= deadline:
+                    usage.frees_at_once = is_first and is_read and (is_alone or usage.is_listed)
                     return kept_bytes
+                is_first = False
                 await asyncio.sleep(RELEASE_POLL_S)
+
+    async def vacate[T](self, usage: ModelGpuUsage, park: Callable[[], Awaitable[T]]) -> T:
+        """Park a sleeper through the callback `park`, and count none of its GPU memory from then on."""
+        with self._change(usage.cards):
+            result = await park()
+            usage.measured = dict.fromkeys(usage.cards, 0)
+        return result
 
     def _unexplained(self, gpu: int, usage: ModelGpuUsage) -> int:
         return max(0, self.samples[gpu].used_bytes - self._other_bytes[gpu] - self._bytes_of_others(gpu, usage))
 
-    async def grow(self, usage: ModelGpuUsage, change: Callable[[], Awaitable[None]]) -> None:
-        """Wake a model from sleep mode, and count its full GPU memory as in use again. `change` is the callback that wakes it."""
+    async def grow(self, usage: ModelGpuUsage, cards: tuple[int, ...], change: Callable[[], Awaitable[None]]) -> None:
+        """Wake a model on the GPUs `cards`, and count its full GPU memory as in use again. `change` is the callback that wakes it."""
+        if cards != usage.cards:
+            usage.move_to(*cards)
+            usage.other_bytes = {gpu: self._other_bytes[gpu] for gpu in cards}
         with self._change(usage.cards):
             usage.measured, usage.awake = usage.awake or {}, None
             await change()

@@ -14,10 +14,10 @@ from roost.cluster.replica import Replica, log_fields
 from roost.cluster.sizes import format_size
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
+from roost.worker.core.cache.sleep import residue_on
 from roost.worker.core.memory.resizer import GpuPressure
 from roost.worker.engines.command.command_line import counts_free_memory, reserves_gpu_memory, server_kind
-from roost.worker.engines.command.declaration import sleeping_host_bytes
-from roost.worker.engines.interface import InProcess, LoadedModel, Sleepable, UnloadFailed
+from roost.worker.engines.interface import InProcess, LoadedModel, UnloadFailed
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.server_flags import has_flag, stated_fraction
 from roost.worker.engines.sizes import SizesExceedLimits
@@ -30,15 +30,11 @@ from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.recipes.recipe import ModelRecipe
 from roost.worker.recipes.runnable import stated_limit, why_limit_too_small
 from roost.worker.recipes.servers.findings import lacks_cache, names_memory
-from roost.worker.recipes.servers.sizing import BUFFER_BYTES, ENCODER_BYTES, weights_of
+from roost.worker.recipes.servers.sizing import BUFFER_BYTES, ENCODER_BYTES
 
 # With these, a server may take far less than the fraction of whole GPUs that it gets.
 _OWN_CACHE_FLAGS: Final = ("--config", "--kv-cache-memory", "--kv-cache-memory-bytes", "--num-gpu-blocks-override")
 START_MARGINS: Final = 2  # of a GPU, about what vLLM leaves free if it measures its cache
-# What a sleeping server is expected to keep of each GPU until that is measured. vLLM keeps 1-2 GiB.
-LEFTOVER_BYTES: Final = 2 * 1024**3
-LEFTOVER_SHARE: Final = 0.125
-PINNED_FACTOR: Final = 1.44  # page-locked buffers are rounded up: 22 GiB for 16.4 GB of weights in vllm-project/vllm#48337
 FULL_SHARE: Final = 0.1  # of its margin; a GPU with no more free memory is full
 
 log = get_logger()
@@ -286,40 +282,32 @@ class GpuLoads:
         cause = residency.unload_cause
         return cause is not None and cause.reason == "crashed" and self._is_out_of_memory(cause.detail, residency.replica, 0)
 
-    def asleep_estimate(self, residency: Residency, recipe: ModelRecipe) -> Holding | None:
-        """Estimate the memory that a loaded model would use in sleep mode, or return None if sleep is not configured for it.
+    def expected_residue(self, residency: Residency) -> int:
+        """Return what a server that has never slept is expected to keep of each of its GPUs."""
+        total_bytes = min(self._monitor.reader.cards[gpu].total_bytes for gpu in residency.cards)
+        return min((residency.footprint or NO_FILE_YET).gpu_bytes, residue_on(total_bytes))
 
-        Unless the host memory for sleep is configured, it is that of the weights. If their size is unknown, all GPU memory counts.
-        """
-        held, stated_bytes = residency.footprint, sleeping_host_bytes(recipe.spec)
-        if held is None or not held.cards or stated_bytes is None:
-            return None
-        gpu_bytes = min(held.gpu_bytes, max(self._space.context_bytes, min(LEFTOVER_BYTES, round(LEFTOVER_SHARE * held.gpu_bytes))))
-        moved_bytes = held.gpus * (held.gpu_bytes - gpu_bytes)
-        if weights_bytes := weights_of(recipe.spec, recipe.facts.model) or recipe.facts.weights_bytes:
-            moved_bytes = min(moved_bytes, round(PINNED_FACTOR * weights_bytes))
-        host_bytes = stated_bytes or held.host_bytes + moved_bytes
-        return _holding(held, gpu_bytes, host_bytes)
+    def listed_residue(self, residency: Residency) -> int:
+        """Return the most that the driver lists for a sleeper on one GPU, or 0."""
+        usage = self._usages[residency.key]
+        return max(usage.measured.values(), default=0) if usage.is_listed and usage.awake is not None else 0
 
-    async def sleep(self, residency: Residency, model: Sleepable, expected: Holding) -> Holding:
-        """Put a model in sleep mode, which frees most of its GPU memory. Return the memory that it still uses. Raises EngineFailed."""
-        host_bytes, held = 0, expected.footprint or NO_FILE_YET
+    def device_of(self, residency: Residency) -> str:
+        """Return the id of a server's first GPU."""
+        return self._monitor.reader.cards[residency.cards[0]].id
 
-        async def sleep() -> None:
-            nonlocal host_bytes
-            host_bytes = (await model.sleep(to_file=False)).host_bytes
+    async def sleep(self, residency: Residency, sleep: Callable[[], Awaitable[None]], expected_bytes: int) -> int:
+        """Put a model to sleep through the callback, and return what it keeps of each GPU."""
+        return await self._monitor.shrink(self._usages[residency.key], sleep, expected_bytes)
 
-        gpu_bytes = await self._monitor.shrink(self._usages[residency.key], sleep, held.gpu_bytes)
-        return _holding(held, gpu_bytes, host_bytes or held.host_bytes)
+    async def park[T](self, residency: Residency, park: Callable[[], Awaitable[T]]) -> T:
+        """Park a sleeper through the callback."""
+        return await self._monitor.vacate(self._usages[residency.key], park)
 
-    async def wake(self, residency: Residency, model: Sleepable) -> None:
-        """Wake a sleeping model on its GPUs. Raises EngineFailed."""
-        await self._monitor.grow(self._usages[residency.key], model.wake)
+    async def wake(self, residency: Residency, wake: Callable[[], Awaitable[None]]) -> None:
+        """Wake a sleeper through the callback, on the GPUs that it has been given."""
+        await self._monitor.grow(self._usages[residency.key], residency.cards, wake)
 
     def ended(self, residency: Residency) -> None:
         """Stop tracking a model that was unloaded or failed to load."""
         self._usages.pop(residency.key, None)
-
-
-def _holding(placed: Footprint, gpu_bytes: int, host_bytes: int) -> Holding:
-    return Holding(placed.gpus * gpu_bytes + host_bytes, placed._replace(gpu_bytes=gpu_bytes, host_bytes=host_bytes))

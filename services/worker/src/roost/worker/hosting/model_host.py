@@ -13,7 +13,7 @@ from roost.cluster.model_spec import engine_kind
 from roost.cluster.replica import Replica, log_fields
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.conversations.store import MAX_UNLOAD_SAVE_S
-from roost.worker.core.cache.residency import Close, Residency, Stage, StartLoad
+from roost.worker.core.cache.residency import Close, Park, Residency, Stage, StartLoad
 from roost.worker.core.effects import Effect
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
@@ -25,12 +25,13 @@ from roost.worker.hosting.gpu_loads import GpuLoads, WrongMemoryEstimate
 from roost.worker.hosting.gpu_turns import GpuTurns
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.hosting.model_loader import ModelLoader, cache_tokens_of
-from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
+from roost.worker.hosting.model_sleep import ModelSleep, SleepHost
 from roost.worker.hosting.model_stops import ModelStops
 from roost.worker.hosting.model_watch import ModelWatch
 from roost.worker.hosting.ram_sharing import RamSharing
 from roost.worker.hosting.server_corrections import ServerCorrections
 from roost.worker.hosting.server_loads import ServerLoads
+from roost.worker.hosting.sleep_disk import SleepDisk
 from roost.worker.hosting.start_timeouts import StartTimeouts
 from roost.worker.hosting.weights_guard import WeightsGuard
 from roost.worker.metrics import WorkerMetrics
@@ -63,7 +64,7 @@ class _HostedModel:
     end: asyncio.Event = field(default_factory=asyncio.Event)  # set to unload the model
     closing: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())  # the unload error, or ""
     model: LoadedModel | None = None
-    sleep: SleepSignals | None = None  # of its latest sleep
+    sleep: ModelSleep | None = None  # None if its server cannot sleep
 
     @property
     def spec(self) -> ModelSpec:
@@ -96,6 +97,7 @@ class ModelHost:
         *,
         devices: DeviceChecks,
         weights: WeightsGuard,
+        disk: SleepDisk,
         clock: Callable[[], float],
         load_timeout_s: float,
         sharing: RamSharing | None = None,
@@ -133,11 +135,11 @@ class ModelHost:
         )
         self._watch = ModelWatch(driver, self.server_loads, clock)
         self._clock = clock
-        self._load_timeout_s = load_timeout_s
+        self._sleep_host = None if gpus is None else SleepHost(driver, gpus, self._turns, disk, self.history, self._metrics, clock)
         self._hosted: dict[int, _HostedModel] = {}
         self._fallen_back: set[Replica] = set()  # the models whose latest load was on the CPU, because the GPUs were lost
         self._tasks: asyncio.TaskGroup | None = None
-        driver.add_observer(self._handle_effect, StartLoad, Close)
+        driver.add_observer(self._handle_effect, StartLoad, Close, Park)
         recipes.watch_recipes(self._recipe_changed)
 
     @asynccontextmanager
@@ -221,6 +223,8 @@ class ModelHost:
                 self._start(residency)
             case Close(residency):
                 self._hosted[residency.key].request_close()
+            case Park(residency) if (sleep := self._hosted[residency.key].sleep) is not None:
+                sleep.interrupt.set()
 
     def _start(self, residency: Residency) -> None:
         if (sleeper := self._hosted.get(residency.key)) is not None and sleeper.sleep is not None:
@@ -249,8 +253,9 @@ class ModelHost:
         if (model := hosted.model) is not None:
             is_timed = not (hosted.recipe.lacks_gpu or (isinstance(model, Adoptable) and model.was_resident))
             self._follow_device(residency.replica, lacks_gpu=hosted.recipe.lacks_gpu)
-            can_sleep = isinstance(model, Sleepable) and model.can_sleep
-            asleep = self.gpus.asleep_estimate(residency, hosted.recipe) if self.gpus is not None and can_sleep else None
+            if self._sleep_host is not None and residency.cards and isinstance(model, Sleepable) and model.can_sleep:
+                hosted.sleep = ModelSleep(self._sleep_host, residency, hosted.recipe, model)
+                await hosted.sleep.plan()
             self._recipes.started(residency.replica)
             self.stops.load_succeeded(residency)
             self._changes.load_succeeded(hosted.recipe)
@@ -258,7 +263,7 @@ class ModelHost:
                 self._reserve(residency.replica)
             self.history.loaded(residency, model.max_parallel)
             spare = model.spare_use if isinstance(model, MayUseSpare) else None
-            self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep, spare=spare)
+            self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, spare=spare)
             if is_timed:
                 self._on_timed(hosted.spec)
             self._driver.dispatch()
@@ -305,9 +310,9 @@ class ModelHost:
     async def _hold_then_close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> None:
         """Wait until the model must be unloaded or has crashed, then close it. Return once its memory is free, or the worker stops."""
         while True:
-            if (why := await until(hosted.end, self._watch.wait_lost(model, residency))) is not None:
+            if (why := await until(hosted.end, self._wait_lost(residency, hosted, model))) is not None:
                 self.stops.mark_lost(residency, why)
-            if residency.awake is not None and await self._sleep_then_wake(residency, hosted, model):
+            if residency.awake is not None and await self._sleep_then_wake(hosted):
                 continue
             while (failure := await self._close(residency, hosted.spec, model)) is not None and self._tasks is not None:
                 log.warning("model_unload_failed", **log_fields(residency.replica), why=str(failure))
@@ -322,14 +327,20 @@ class ModelHost:
             else:
                 return
 
-    async def _sleep_then_wake(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> bool:
-        if self.gpus is None or self._tasks is None:
+    async def _wait_lost(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> str:
+        if hosted.sleep is None:
+            return await self._watch.wait_lost(model, residency)
+        async with task_scope() as tasks:
+            preparing = tasks.create_task(hosted.sleep.stay_ready(), name=f"sleep of {residency.replica}")
+            why = await self._watch.wait_lost(model, residency)
+            preparing.cancel()
+        return why
+
+    async def _sleep_then_wake(self, hosted: _HostedModel) -> bool:
+        if hosted.sleep is None or self._tasks is None:
             return False
         hosted.end = asyncio.Event()
-        hosted.sleep = SleepSignals(hosted.end)
-        turn = partial(self._turns.take, residency, hosted.spec)
-        sleep = ModelSleep(self._driver, self.gpus, clock=self._clock, timeout_s=self._load_timeout_s, turn=turn)
-        return await sleep.sleep_then_wake(residency, model, hosted.sleep, self.history)
+        return await hosted.sleep.sleep_then_wake(hosted.end)
 
     async def _close(self, residency: Residency, spec: ModelSpec, model: LoadedModel) -> UnloadFailed | None:
         timeout_s = None if engine_kind(spec.engine).is_external else CLOSE_TIMEOUT_S

@@ -41,6 +41,7 @@ class MemoryReview:
             self._core.resizer.review(self._clock(), self._pressure())
             self._core.tool_calls.review(self._clock())
             self._core.growth.review(self._clock())
+            self._core.lifecycle.park_unlikely(self._clock())
             self._core.review_turns(self._clock())
             self._driver.dispatch()
 

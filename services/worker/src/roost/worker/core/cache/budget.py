@@ -7,6 +7,7 @@ from roost.cluster.memory.card_choice import CardPreference
 from roost.cluster.memory.pools import Footprint, FreeMemory, Holding, MemoryPool, too_large
 from roost.worker.core.cache.ram_division import NOT_SHARED, RamShare
 from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.cache.sleep import as_parked
 
 RemedyOf = Callable[[str, Holding], str]
 """Returns what would let a model fit that needs more RAM than the worker has, given its name and its memory."""
@@ -168,7 +169,7 @@ class MemoryBudget:
         for each in closing:
             free.give(each.holding)
             if each.awake is not None and each.asleep is not None and each.stage is Stage.CLOSING:  # it is going to sleep
-                free.give(each.asleep, -1)
+                free.give(as_parked(each.asleep) if each.must_park else each.asleep, -1)
         return free
 
 

@@ -14,7 +14,8 @@ from roost.cluster.worker_state import AgentTasks
 from roost.scheduler.tuning.values import DEFAULT_TUNING
 from roost.worker.core.cache.ram_division import NOT_SHARED, RamShare
 from roost.worker.core.cache.residency import CacheEffect, Cause, RejectLeases, Residency, Stage
-from roost.worker.core.cache.sleep import begin_sleep, needs_of, sleepers_to_stop, why_not_asleep
+from roost.worker.core.cache.sleep import needs_of
+from roost.worker.core.cache.sleepers import Sleepers
 from roost.worker.core.cache.table import ResidencyTable, move_leases
 from roost.worker.core.cache.victims import VictimOrder
 from roost.worker.core.fair.loads import FairLoads
@@ -36,7 +37,7 @@ class Evictor:
         table: ResidencyTable,
         order: VictimOrder,
         keeps: Callable[[Replica], bool],
-        max_sleepers: int,
+        sleepers: Sleepers,
         tasks_of: TasksOf,
         overdue_after_s: Callable[[Replica], float],
     ) -> None:
@@ -47,7 +48,7 @@ class Evictor:
         self._budget = table.budget
         self._order = order
         self._keeps = keeps
-        self._max_sleepers = max_sleepers
+        self._sleepers = sleepers
 
     def free_memory(
         self, wanted: Holding, head: Residency | None, tenant: Tenant | None, effects: list[CacheEffect], now: float
@@ -108,19 +109,12 @@ class Evictor:
     def _evict(
         self, victim: Residency, wanted: Holding, head: Residency | None, leaving: list[Residency] | None, now: float
     ) -> list[CacheEffect]:
-        """Stop an idle model, or put it to sleep if `wanted` then fits beside all those `leaving`. Without those, it may not sleep."""
-        effects: list[CacheEffect] = []
-        may_sleep = leaving is not None and victim.asleep is not None and victim.stage is Stage.READY
-        if may_sleep and head is not None and self._frees_ram_for(victim, effects):
-            return effects
-        why = self._why_not_asleep(victim, wanted, leaving or []) if may_sleep else ""
+        """Stop an idle model, unless it can sleep and `wanted` then fits beside all those `leaving`. Without those, it may not sleep."""
         cause = Cause("low_memory") if head is None else Cause("evicted", head.model)
-        effects.append(self._table.close(victim, is_eviction=True, cause=cause))
+        if leaving is not None:
+            return self._sleepers.evict(victim, wanted, leaving, cause, now, may_displace=head is not None)
         victim.closing_since = now
-        victim.why_not_asleep = why
-        if may_sleep and not why:
-            self._go_to_sleep(victim, effects)
-        return effects
+        return [self._table.close(victim, is_eviction=True, cause=cause)]
 
     def set_aside(self, idle: Residency, cause: Cause | None, now: float) -> list[CacheEffect]:
         """Put an idle model to sleep although no load needs its memory, or stop it if it cannot sleep."""
@@ -131,33 +125,10 @@ class Evictor:
     def _choose(self, wanted: Holding, closing: list[Residency], candidates: list[Residency]) -> list[Residency]:
         """Return the victims of a load. Further idle models go too, if all can then sleep instead of being stopped."""
         victims = self._budget.victims(wanted, closing, candidates, self._budget.share)
-        if not self._max_sleepers or not any(each.asleep is not None for each in victims):
+        if not self._sleepers.limit or not any(each.asleep is not None for each in victims):
             return victims
         idle = [each for each in candidates if each in victims or not each.is_in_use]
         return self._budget.victims_that_sleep(wanted, closing, idle) or victims
-
-    def _frees_ram_for(self, victim: Residency, effects: list[CacheEffect]) -> bool:
-        """Stop the sleepers, used longer ago, whose RAM a victim needs to sleep. Return whether it must wait until they have gone."""
-        if not self._max_sleepers or sleepers_to_stop(self._budget, victim, [], []) is not None:
-            return False
-        resident = self._table.resident.values()
-        closing = [each for each in resident if each.stage is Stage.CLOSING and not each.is_stuck and each.awake is None]
-        older = sorted([each for each in self._stoppable_sleepers() if each.last_use < victim.last_use], key=lambda each: each.last_use)
-        stopped = sleepers_to_stop(self._budget, victim, closing, older)
-        for each in stopped or ():
-            effects.append(self._table.close(each, is_eviction=False, cause=Cause("evicted", victim.model)))  # noqa: PERF401
-        return stopped is not None
-
-    def _why_not_asleep(self, victim: Residency, wanted: Holding, evicted: list[Residency]) -> str:
-        if self._sleeper_count() >= self._max_sleepers and not (self._max_sleepers and self._stoppable_sleepers()):
-            return f"--max-sleepers is {self._max_sleepers}"
-        return why_not_asleep(self._budget, victim, wanted, evicted)
-
-    def _sleeper_count(self) -> int:
-        return sum([each.awake is not None and each.stage is not Stage.LOADING for each in self._table.resident.values()])
-
-    def _stoppable_sleepers(self) -> list[Residency]:
-        return [each for each in self._table.resident.values() if each.stage is Stage.ASLEEP and each.replica not in self._table.waiting]
 
     def _must_wait(self, head: Residency, victims: list[Residency], now: float) -> bool:
         """Return whether a load leaves its victims alone for now. Record those that are blocked."""
@@ -303,13 +274,6 @@ class Evictor:
         if self.fair is not None and (backlog := self.fair.preempted(victim, head, self._table.waiting.values(), tenant, now)):
             move_leases(backlog, victim, self._table.queue_reload(victim))
 
-    def _go_to_sleep(self, victim: Residency, effects: list[CacheEffect]) -> None:
-        """Put an evicted model to sleep (weights in host RAM). At the limit of sleeping models, unload the least recently used one."""
-        if self._sleeper_count() >= self._max_sleepers:
-            oldest = min(self._stoppable_sleepers(), key=lambda each: each.last_use)
-            effects.append(self._table.close(oldest, is_eviction=False, cause=Cause("evicted", victim.model)))
-        begin_sleep(self._budget, victim)
-
     def _victims(self, now: float) -> list[Residency]:
         """Return the models that may be evicted, in eviction order. One with only background requests counts as idle."""
         has_priorities = self._table.has_priorities
@@ -344,6 +308,6 @@ class Evictor:
                 has_tasks=each in held,
                 is_recent=has_priorities and now < each.recent_until,
                 is_in_use=each.is_in_use,
-                rank=rank(each, now),
+                rank=(self._sleepers.worth(each, now),) if each.stage is Stage.ASLEEP else rank(each, now),
             ),
         )

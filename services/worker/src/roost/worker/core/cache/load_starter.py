@@ -314,7 +314,7 @@ class LoadStarter:
         return head.replica.key in share.giving_way and (share.for_load is None or not share.may_evict)
 
     def _wake(self, sleeper: Residency, head: Residency, effects: list[CacheEffect], now: float) -> bool:
-        """Wake a sleeping model, whose weights are in host RAM, instead of loading it again. Return False if it does not fit yet.
+        """Wake a sleeping model instead of loading it again. Return False if it does not fit yet.
 
         If pinned models leave too little memory on its GPUs, unload the sleeping model so that it can load on other GPUs.
         """
@@ -322,8 +322,11 @@ class LoadStarter:
         if not self._budget.fits_beside(needs, [each for each in self._table.resident.values() if each.is_fixed or each is sleeper]):
             effects.append(self._table.close(sleeper, is_eviction=False, cause=Cause("restarted", "to load it on other GPUs")))
             return False
-        if sleeper.awake is None or self._budget.gpus_for(needs) is None:
+        if sleeper.awake is None or (cards := self._budget.gpus_for(needs)) is None:
             return False
+        if sleeper.other_gpus is not None and self._budget.gpus_for(needs.on(sleeper.cards)) is None:
+            sleeper.awake = sleeper.awake.on(cards)
+            self._budget.change(sleeper, sleeper.holding.on(cards))
         self._table.stop_waiting(head)
         move_leases(list(head.leases), head, sleeper)
         self._budget.change(sleeper, larger(sleeper.holding, sleeper.awake))

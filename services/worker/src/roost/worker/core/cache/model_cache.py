@@ -8,7 +8,7 @@ replica. Invariants:
 - Residencies with memory never exceed the budget.
 - Only unpinned residencies without leases are evicted.
 - Each model has at most one running or waiting load; other requests join it.
-- If that frees enough memory, an evicted model sleeps (weights in host RAM) instead of stopping. Any load may evict a sleeping model.
+- `Sleepers` decides whether an evicted model sleeps, is parked or stops. Any load may evict a sleeping model.
 - Models whose servers have the same fixed port never hold memory together: a load evicts the port's holder.
 - A load for background requests evicts only idle models that nothing else has used lately, and is dropped for any other load.
 - Every lease is either released by its holder or rejected.
@@ -31,7 +31,8 @@ from roost.worker.core.cache.evictor import Evictor, TasksOf
 from roost.worker.core.cache.load_starter import LoadStarter
 from roost.worker.core.cache.residency import CacheEffect, Cause, Lease, Residency, Stage
 from roost.worker.core.cache.shared_ram import RamPlace, SharedRam
-from roost.worker.core.cache.sleep import on_gpus_of
+from roost.worker.core.cache.sleep import on_gpus_of, with_more_ram
+from roost.worker.core.cache.sleepers import Sleepers
 from roost.worker.core.cache.table import ResidencyTable, move_leases, reject_leases
 from roost.worker.core.cache.victims import LeastRecentlyUsed, VictimOrder
 from roost.worker.core.fair.loads import FairLoads
@@ -78,6 +79,7 @@ class ModelCache:
         keeps: Callable[[Replica], bool] = lambda _: False,
         pools: tuple[MemoryPool, ...] = (),
         max_sleepers: int = 0,
+        saved_s: Callable[[Residency], float] = lambda _: 1.0,
         port_of: Callable[[Replica], int] = lambda _: 0,
         aging_s: float = 10.0,
         protect_s: float = PROTECT_S,
@@ -96,8 +98,9 @@ class ModelCache:
         self._is_lru = isinstance(self._order, LeastRecentlyUsed)  # it needs only `last_use`, and no record of requests
         self._keeps = keeps
         self._table = ResidencyTable(self.budget, port_of)
-        self._evictor = Evictor(self._table, self._order, keeps, max_sleepers, tasks_of, overdue_after_s)
-        self.sizer = None if models is None else ModelSizer(self._table, models, self._evictor.is_protected)
+        self.sleepers = Sleepers(self._table, max_sleepers, saved_s)
+        self._evictor = Evictor(self._table, self._order, keeps, self.sleepers, tasks_of, overdue_after_s)
+        self.sizer = None if models is None else ModelSizer(self._table, models, self._evictor.is_protected, may_sleep=max_sleepers > 0)
         self._starter = LoadStarter(self._table, self._evictor, self.sizer, aging_s)
         self._last_use = 0
 
@@ -410,7 +413,9 @@ class ModelCache:
             return ()
         if residency.awake is not None:
             self.budget.change(residency, residency.awake)
-            residency.awake = None
+            residency.asleep = residency.asleep and (residency.unparked or residency.asleep)
+            residency.awake = residency.unparked = residency.other_gpus = None
+            residency.wakes += 1
         residency.stage = Stage.READY
         residency.max_parallel = max_parallel
         residency.ready_at = residency.idle_since = now
@@ -460,12 +465,24 @@ class ModelCache:
         return self._starter.advance(now)
 
     def slept(self, residency: Residency, holding: Holding, now: float) -> tuple[CacheEffect, ...]:
-        """Record that an evicted model has moved its weights to host RAM. `holding` is the memory that the sleeping model still uses."""
+        """Record that an evicted model has gone to sleep, or has been parked. `holding` is the memory that it still uses."""
         if residency.asleep is None:  # it was unloaded meanwhile
             return (self._table.close(residency, is_eviction=False, cause=residency.unload_cause),)
-        residency.stage, residency.is_evicted, residency.asleep = Stage.ASLEEP, False, on_gpus_of(residency.holding, holding)
-        self.budget.change(residency, residency.asleep)
+        return (*self.sleepers.slept(residency, holding), *self._starter.advance(now))
+
+    def measured(self, residency: Residency, host_bytes: int, gpu_bytes: int, now: float) -> tuple[CacheEffect, ...]:
+        """Correct what a sleeper takes, or lower the RAM that a woken server keeps. `gpu_bytes` is for each GPU. 0 means unknown."""
         self._table.changed[residency.replica] = None
+        held = residency.footprint
+        if residency.stage is Stage.ASLEEP and held is not None:
+            gpu_bytes = 0 if residency.is_parked else gpu_bytes or held.gpu_bytes
+            footprint = held._replace(gpu_bytes=gpu_bytes, host_bytes=host_bytes or held.host_bytes)
+            residency.asleep = on_gpus_of(residency.holding, Holding(held.gpus * gpu_bytes + footprint.host_bytes, footprint))
+            self.budget.change(residency, residency.asleep)
+        elif residency.stage is Stage.READY and 0 < host_bytes < residency.holding.host_bytes:
+            freed_bytes = min(residency.kept_ram_bytes, residency.holding.host_bytes - host_bytes)
+            residency.kept_ram_bytes -= freed_bytes
+            self.budget.change(residency, with_more_ram(residency.holding, -freed_bytes))
         return self._starter.advance(now)
 
     def close_failed(self, residency: Residency, now: float, *, is_usable: bool) -> tuple[CacheEffect, ...]:
@@ -498,6 +515,7 @@ class ModelCache:
         cards = () if resident is None or resident.footprint is None else resident.footprint.cards
         if resident is not None and len(cards) == (0 if footprint is None else footprint.gpus):
             placed = Holding(holding.size_bytes, None if footprint is None else footprint._replace(cards=cards))
+            placed = with_more_ram(placed, resident.kept_ram_bytes)
             if resident.awake is None:
                 self.budget.change(resident, placed)
             else:

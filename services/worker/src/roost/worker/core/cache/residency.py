@@ -20,7 +20,7 @@ class Stage(enum.Enum):
     WAITING = "waiting"  # waiting for memory
     LOADING = "loading"
     READY = "ready"
-    ASLEEP = "asleep"  # evicted, but its process keeps the weights in host memory
+    ASLEEP = "asleep"  # evicted, but its process lives on, with the weights in a file or in RAM
     CLOSING = "closing"  # no longer usable, memory not yet free
     GONE = "gone"
 
@@ -34,6 +34,19 @@ class Cause(NamedTuple):
 
     reason: str
     detail: str = ""
+
+
+class Parking(NamedTuple):
+    """How the GPU's driver can park a sleeper. With `can_move`, it may then wake on any GPU of its type."""
+
+    can_move: bool = False
+
+
+class WakeKind(NamedTuple):
+    """What decides the time of a server's wake."""
+
+    is_from_disk: bool
+    is_parked: bool
 
 
 @dataclass(eq=False, slots=True)
@@ -55,6 +68,16 @@ class Residency:
     is_retry: bool = False  # an earlier attempt at this load ran out of GPU memory
     asleep: Holding | None = None  # what it would keep while asleep; None if it cannot sleep
     awake: Holding | None = None  # what it has when ready; set only from going to sleep until it has woken
+    parking: Parking | None = None  # None if it cannot be parked
+    unparked: Holding | None = None  # what it kept while only asleep; set from the start of its parking until it has woken
+    must_park: bool = False  # it is going to sleep, and the next load needs even the GPU memory that a sleeper keeps
+    other_gpus: tuple[int, ...] | None = None  # set while it is parked and can move: the GPUs of another type than its own
+    keeps_ram: bool = False  # a wake does not free the RAM that it takes while asleep
+    kept_ram_bytes: int = 0  # the part of its awake memory that is left over from a sleep
+    file_bytes: int = 0  # of its weights' file, as last measured
+    cached_bytes: int = 0  # the part of that file which was in the page cache
+    wakes: int = 0
+    wake_times_s: dict[WakeKind, float] = field(default_factory=dict)  # the latest of each kind
     why_not_asleep: str = ""  # why it is being stopped, although it has a sleep mode
     closing_since: float = 0.0
     is_outdated: bool = False  # its recipe has changed, so it starts no request and restarts once the running ones have ended
@@ -111,6 +134,15 @@ class Residency:
     @property
     def holding(self) -> Holding:
         return Holding(self.size_bytes, self.footprint)
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether its next wake must first restore it on a GPU."""
+        return self.unparked is not None
+
+    @property
+    def wake_kind(self) -> WakeKind:
+        return WakeKind(is_from_disk=2 * self.cached_bytes < self.file_bytes, is_parked=self.is_parked)
 
     @property
     def is_fixed(self) -> bool:
@@ -209,11 +241,18 @@ class StartLoad:
 class Close:
     """An instruction from the model cache to unload a model or cancel its load. Call `ModelCache.closed` when done.
 
-    If `residency.awake` is set on an evicted model, use sleep mode instead: move the weights to host RAM and call `ModelCache.slept`.
+    If `residency.awake` is set on an evicted model, put it to sleep instead, and call `ModelCache.slept`.
     """
 
     residency: Residency
     is_eviction: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Park:
+    """An action of the model cache: move what a sleeper keeps on its GPU to RAM. Call `slept`, or `closed` if it had to be stopped."""
+
+    residency: Residency
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,4 +270,4 @@ class HoldReload:
     lease: Lease
 
 
-CacheEffect = StartFetch | StopFetch | StartLoad | Close | RejectLeases | HoldReload
+CacheEffect = StartFetch | StopFetch | StartLoad | Close | Park | RejectLeases | HoldReload

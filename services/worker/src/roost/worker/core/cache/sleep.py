@@ -1,12 +1,25 @@
-"""Memory accounting for sleep mode, in which an evicted model's weights move from the GPU to host RAM.
+"""The memory of a server that sleeps, is parked, or is between two such states.
 
-While a model is going to sleep or waking, it is charged the larger of its awake and asleep memory on each device.
+    awake  --sleep-->  asleep  --park-->  parked
+    all its GPU memory   a residue of it    none; the residue is in RAM
+
+During a step, a model is charged the larger of its memory before and after, on each device.
 """
 
+from typing import Final
+
 from roost.cluster.memory.pools import Footprint, Holding
-from roost.cluster.sizes import format_size
-from roost.worker.core.cache.budget import MemoryBudget
+from roost.cluster.models.tiers import Sleeper, WeightsPlace
 from roost.worker.core.cache.residency import Residency
+
+RESIDUE_BYTES: Final = 2_750_000_000  # of each GPU, until measured: what vLLM 0.36 keeps of an H200 for an 8B model
+MAX_RESIDUE_SHARE: Final = 0.25  # of a small GPU
+PARKED_FACTOR: Final = 1.2  # parking those 2.75 GB takes 3.2 GB of RAM
+
+
+def residue_on(gpu_bytes: int) -> int:
+    """Return what an unmeasured sleeper is expected to keep of a GPU with this much memory."""
+    return min(RESIDUE_BYTES, round(MAX_RESIDUE_SHARE * gpu_bytes))
 
 
 def larger(one: Holding, other: Holding) -> Holding:
@@ -43,41 +56,36 @@ def on_gpus_of(held: Holding, other: Holding) -> Holding:
     return Holding(other.size_bytes, other.footprint._replace(gpus=held.footprint.gpus, cards=held.footprint.cards))
 
 
+def with_more_ram(held: Holding, more_bytes: int) -> Holding:
+    """Return a memory reservation with further RAM, or with less if `more_bytes` is negative."""
+    if held.footprint is None or not more_bytes:
+        return Holding(held.size_bytes + more_bytes, held.footprint)
+    return Holding(held.size_bytes + more_bytes, held.footprint._replace(host_bytes=held.host_bytes + more_bytes))
+
+
+def as_parked(asleep: Holding) -> Holding:
+    """Return the memory that a sleeper is expected to take once it is parked."""
+    held = asleep.footprint
+    if held is None:
+        return asleep
+    host_bytes = held.host_bytes + round(PARKED_FACTOR * sum(held.gpu_sizes))
+    return Holding(host_bytes, Footprint(held.gpus, 0, host_bytes, held.cards))
+
+
+def describe_sleeper(residency: Residency, wake_s: float) -> Sleeper:
+    """Return what the worker reports about a server that sleeps."""
+    place = WeightsPlace.RAM
+    if residency.file_bytes:
+        place = WeightsPlace.DISK if residency.wake_kind.is_from_disk else WeightsPlace.PAGE_CACHE
+    return Sleeper(place, residency.file_bytes, residency.is_parked, residency.other_gpus is not None, wake_s)
+
+
 def needs_of(load: Residency, resident: Residency | None) -> Holding:
-    """Return the free memory that a queued model load needs. A model in sleep mode needs only the extra memory to wake."""
+    """Return the free memory that a queued model load needs. A sleeper needs only the extra memory to wake."""
     if resident is None or resident.awake is None or resident.asleep is None:
         return load.holding
-    return growth(resident.asleep, resident.awake)
-
-
-def why_not_asleep(budget: MemoryBudget, victim: Residency, wanted: Holding, evicted: list[Residency]) -> str:
-    """Return why an evicted model that has a sleep mode must be stopped instead, or "".
-
-    `wanted` is the memory that the new model needs, and `evicted` lists all models that make space for it.
-    """
-    if victim.asleep is None:
-        return ""
-    asleep = on_gpus_of(victim.holding, victim.asleep)
-    if budget.gpus_for(more := growth(victim.holding, asleep)) is None:
-        return f"the RAM budget (--host-memory) has no space for the {format_size(more.host_bytes)} that its weights would take"
-    if not budget.fits_after(wanted, evicted, asleep):
-        return "the next model needs even the memory that a sleeping server keeps; give that model a smaller `size`"
-    return ""
-
-
-def sleepers_to_stop(
-    budget: MemoryBudget, victim: Residency, closing: list[Residency], sleepers: list[Residency]
-) -> list[Residency] | None:
-    """Return the first of `sleepers` whose RAM a model needs in order to sleep, once `closing` have gone. Return None if none suffice."""
-    if victim.asleep is None:
-        return None
-    more = growth(victim.holding, on_gpus_of(victim.holding, victim.asleep))
-    counts = (count for count in range(len(sleepers) + 1) if budget.fits_after(more, [*closing, *sleepers[:count]], Holding(0)))
-    return next((sleepers[:count] for count in counts), None)
-
-
-def begin_sleep(budget: MemoryBudget, victim: Residency) -> None:
-    """Mark an evicted model as going to sleep, and count the host memory that its weights move to."""
-    if victim.asleep is not None:
-        victim.awake, victim.asleep = victim.holding, on_gpus_of(victim.holding, victim.asleep)
-        budget.change(victim, larger(victim.holding, victim.asleep))
+    more = growth(resident.asleep, resident.awake)
+    if resident.other_gpus is None or more.footprint is None:
+        return more
+    siblings_gpus = () if load.footprint is None else load.footprint.avoided
+    return more.on(()).avoiding((*resident.other_gpus, *siblings_gpus))

@@ -8,6 +8,7 @@ from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.replica import Replica
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.residency import CacheEffect, Cause, Close, HoldReload, Lease, RejectLeases, Residency, Stage, StartLoad
+from roost.worker.core.cache.sleep import with_more_ram
 from roost.worker.core.memory.options import CacheNeed
 
 
@@ -66,7 +67,7 @@ class ResidencyTable:
     def queue_reload(self, lost: Residency) -> Residency:
         """Queue a new load of a model that requests still wait for, as after a crash. Return the model's new cache entry."""
         fresh = Residency(key=next(self._keys), replica=lost.replica, size_bytes=lost.size_bytes, last_use=lost.last_use)
-        fresh.footprint = None if lost.footprint is None else lost.footprint._replace(cards=(), avoided=())
+        fresh.size_bytes, fresh.footprint = with_more_ram(lost.awake or lost.holding, -lost.kept_ram_bytes).on(())
         fresh.recent_until, fresh.priority, fresh.priority_until = lost.recent_until, lost.priority, lost.priority_until
         self.changed[lost.replica] = None
         return self.waiting.setdefault(lost.replica, fresh)

@@ -161,18 +161,27 @@ class LoadCommands:
         return model if isinstance(name, str) else Replica(model, name.number)
 
     def unload_idle(self, now: float) -> None:
-        """Unload unpinned models that have been idle for long enough, and expired models that nobody needs."""
+        """Unload expired models that nobody needs, and unpinned models that have been idle for long enough.
+
+        An idle server sleeps and is parked instead, as far as that takes only free RAM.
+        """
         self._unload_expired(now)
         for residency in [*self._cache.idle(), *(each for each in self._cache.resident if each.stage is Stage.ASLEEP)]:
             spec = self._catalogue.get(residency.model)
             if now >= self._idle_ends_at(spec, residency.idle_since) and self._cache.find(residency.replica) is not CacheResult.JOIN:
+                if residency.stage is Stage.ASLEEP:
+                    if effects := self._cache.sleepers.park_if_free(residency):
+                        self._dispatcher.advance(now, tuple(effects))
+                    continue
                 setting = "idle_unload_s" if spec.idle_unload_s else "--idle-unload"
                 cause = Cause("idle", f"for {spec.idle_unload_s or self.default_idle_s:g} s ({setting})")
-                self.unload(residency.replica, now, cause)
+                self.unload(residency.replica, now, cause, may_sleep=True)
 
     def unloads_at(self, name: str, now: float) -> float:
         """Return when a model in memory is unloaded if no further request comes, or inf. A busy model counts as idle from now."""
         replicas = self._cache.replicas(name)
+        if all(each.stage is Stage.ASLEEP for each in replicas) and name not in self.expiry.expired:
+            return math.inf
         if not replicas or any(each.is_pinned for each in replicas):
             return math.inf
         spec = self._catalogue.get(name)

@@ -49,13 +49,14 @@ class ModelLifecycle:
     ) -> None:
         """Mark a model as ready for `max_parallel` concurrent requests. Do nothing if its load was cancelled.
 
-        `asleep` is the memory that the model would use in sleep mode (weights moved to host RAM), or None if it has no sleep mode.
+        `asleep` is the memory that the model would use while asleep, or None if it has no sleep mode.
         """
         if residency.stage is not Stage.LOADING:
             return
         self.loads += 1
         residency.asleep = residency.asleep or asleep  # a measured value stays
         if residency.awake is not None:
+            residency.wake_times_s[residency.wake_kind] = now - residency.load_started_at
             self._times.woke(residency.model, now - residency.load_started_at, now)
         elif is_timed:  # false for a model that its server already had in memory
             self._times.loaded(residency.model, now - residency.load_started_at, spare, now)
@@ -106,10 +107,19 @@ class ModelLifecycle:
         self._dispatcher.advance(now, self._cache.closed(residency, now))
 
     def slept(self, residency: Residency, holding: Holding, now: float) -> None:
-        """Record that a model has entered sleep mode, with its weights in host RAM. `holding` is the memory that it still uses."""
+        """Record that a model has gone to sleep, or has been parked. `holding` is the memory that it still uses."""
         self._count_eviction(residency, now)
         self._cache_lost(residency.replica)
         self._dispatcher.advance(now, self._cache.slept(residency, holding, now))
+
+    def measured(self, residency: Residency, host_bytes: int, gpu_bytes: int, now: float) -> None:
+        """Take in a new measurement of a server that can sleep. See `ModelCache.measured`."""
+        self._dispatcher.advance(now, self._cache.measured(residency, host_bytes, gpu_bytes, now))
+
+    def park_unlikely(self, now: float) -> None:
+        """Park the sleepers that the next swap could have to wait for. Call this about once a second."""
+        if effects := self._cache.sleepers.park_unlikely(now):
+            self._dispatcher.advance(now, tuple(effects))
 
     def _count_eviction(self, residency: Residency, now: float) -> None:
         if residency.is_evicted and residency.has_memory:

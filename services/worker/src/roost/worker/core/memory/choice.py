@@ -58,6 +58,7 @@ class MemoryView(NamedTuple):
     - `last_surpluses`: like `surpluses`, but with the space that their agents' next tool call needs.
     - `returning`: the models that a paged cache leaves space for, or None.
     - `idle`: the models that nobody has used for a while, least recently used first. `without_idle` is what is free once they have gone.
+    - `residue_bytes`: what a paged cache that nobody has asked for leaves of each GPU, for models that will sleep beside it.
     """
 
     free: FreeMemory
@@ -70,6 +71,7 @@ class MemoryView(NamedTuple):
     returning: Returning | None = None
     idle: Sequence[Replica] = ()
     without_idle: FreeMemory | None = None
+    residue_bytes: int = 0
 
 
 class MemoryChoice(NamedTuple):
@@ -114,7 +116,7 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         if likely.tokens == sizes.least:  # short requests take nothing that would keep the whole catalogue from fitting
             left, companions = _beside(memory.free, memory.unloaded, likely)
             free = left if companions == len(memory.unloaded) else free
-        ample = largest_in(free, likely, ample_tokens)
+        ample = largest_in(_beside_residues(memory, free, likely), likely, ample_tokens)
         if not claim.is_generous:
             return MemoryChoice(ample)
         generous = _generous(claim, memory, ample, largest_in)
@@ -132,6 +134,13 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
             free = _after_shrinking(memory.free, shrunk)
             return MemoryChoice(largest_in(free, wanted, max(likely.tokens, ample_tokens)), shrunk)
     return MemoryChoice(required, evicts=True)
+
+
+def _beside_residues(memory: MemoryView, free: FreeMemory, option: RunOption) -> FreeMemory:
+    """Return `free` without the space for sleepers, if some other model cannot be awake beside `option`."""
+    if not memory.residue_bytes or _beside(memory.free, memory.unloaded, option)[1] == len(memory.unloaded):
+        return free
+    return FreeMemory(free.total, free.host, [each - memory.residue_bytes for each in free.cards])
 
 
 def _most_beside(returning: Returning | None, free: FreeMemory, sizes: CacheSizes, need: CacheNeed) -> int:

@@ -13,12 +13,14 @@ from roost.cluster.models.builtin_models import unlisted_names
 from roost.cluster.names import BACKGROUND
 from roost.cluster.replica import ModelOrReplica, Replica
 from roost.worker.core.cache.residency import Residency, Stage
-from roost.worker.core.cache.sleep import needs_of
+from roost.worker.core.cache.sleep import growth, needs_of, residue_on
 from roost.worker.core.cache.table import ResidencyTable
 from roost.worker.core.memory.choice import Claim, MemoryChoice, MemoryView, Returning, SurplusCache, choose, sizes_for
 from roost.worker.core.memory.demand import NEXT_TURN_SHARE, RecentDemand
 from roost.worker.core.memory.encoders import EncoderWork
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions, RunOption
+
+MAX_RESIDUES = 2  # so that a model can take turns with two others, and none is parked
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +35,10 @@ class SizedModels:
 class ModelSizer:
     """Puts questions to `choose`, and changes nothing. `is_protected` says whether background work must leave a model alone."""
 
-    def __init__(self, table: ResidencyTable, models: SizedModels, is_protected: Callable[[Residency, float], bool]) -> None:
+    def __init__(
+        self, table: ResidencyTable, models: SizedModels, is_protected: Callable[[Residency, float], bool], *, may_sleep: bool = False
+    ) -> None:
+        self._may_sleep = may_sleep
         self.options_of = models.options_of
         self.demand: defaultdict[Replica, RecentDemand] = defaultdict(RecentDemand)
         self.encoders = EncoderWork()
@@ -180,8 +185,12 @@ class ModelSizer:
         surpluses = self._surpluses(shrinkable, now, keeps_tool_call=True)
         last_surpluses = self._surpluses(shrinkable, now, keeps_tool_call=False)
         unloaded = self._unloaded(replica.model) if options.start_tokens else {}
-        returning, idle = None, []
+        returning, idle, residue_bytes = None, [], 0
         if options.sizes.covering(0).is_paged:
+            if self._may_sleep:
+                gpu_bytes = max([pool.capacity_bytes for pool in budget.pools[1:]], default=0)
+                residue_bytes = min(MAX_RESIDUES, len(unloaded)) * residue_on(gpu_bytes)
+            unloaded |= self._wake_needs(replica.model)
             returning = self._returning(unloaded, shrinkable, now)
             idle = [each for each in shrinkable if each not in kept and self._is_idle(each, now)]
         without_idle = free.copy()
@@ -194,15 +203,28 @@ class ModelSizer:
             free.cards[card] = reclaimable.cards[card] = without_idle.cards[card] = 0
         beside_rival = self._beside_rival(options, free)
         view = MemoryView(free, reclaimable, surpluses, list(unloaded.values()), beside_rival, has_others, last_surpluses, returning)
+        view = view._replace(residue_bytes=residue_bytes)
         if not idle:
             return view
         return view._replace(idle=[each.replica for each in sorted(idle, key=lambda each: each.last_use)], without_idle=without_idle)
+
+    def _wake_needs(self, name: str) -> dict[str, Holding]:
+        """Return what the other models that are only asleep need in order to wake. A surplus in its place would be swapped each time."""
+        needs = {}
+        for each in self._table.resident.values():
+            is_only_replica = each.model != name and len(self._table.replicas_of(each.model)) == 1
+            if each.stage is Stage.ASLEEP and each.awake is not None and is_only_replica and each.replica not in self._table.waiting:
+                needs[each.model] = growth(each.holding, each.awake).on(())
+        return needs
 
     def _returning(self, unloaded: dict[str, Holding], loaded: list[Residency], now: float) -> Returning | None:
         least = {Replica(name): holding for name, holding in unloaded.items() if self.recent_tokens(Replica(name), now)}
         if not least:
             return None
-        needed = [holding if (option := self._needed(each, now)) is None else option.holding for each, holding in least.items()]
+        needed = []
+        for replica, holding in least.items():
+            option = None if replica in self._table.resident else self._needed(replica, now)  # a sleeper wakes with the size that it had
+            needed.append(holding if option is None else option.holding)
         surpluses = []
         for each in loaded:
             option = self._needed(each.replica, now) if each.option is not None and each.awake is None else None
