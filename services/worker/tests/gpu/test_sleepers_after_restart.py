@@ -8,7 +8,7 @@ from gpu_worker import CARD, gpu_worker, holders, preset, seen_by
 from server_worker import eventually, ready
 from stand_in_gpus import StandInGpus
 
-from roost.cluster.models.tiers import StorageTier
+from roost.cluster.models.tiers import StorageTier, WeightsPlace
 from roost.cluster.replica import Replica
 from roost.worker.control.restarts.former_sleepers import FormerSleepers
 from roost.worker.core.cache.residency import Cause, Stage
@@ -47,6 +47,10 @@ async def test_sleepers_come_back_and_the_awake_model_ends_up_awake_but_not_thos
         assert running.reporter.state().cache.evictions == 0
         [servers] = holders(gpus)
         assert {(await seen_by(running, model))["pid"] for model in "abe"} == servers
+        sleeper = running.reporter.state().stored["a"].sleeper
+        assert (sleeper.weights_in, sleeper.wake_s > 0) == (WeightsPlace.RAM, True)
+        samples = [sample for metric in running.registry.collect() for sample in metric.samples]
+        assert sum(each.value for each in samples if each.name == "roost_wake_seconds_count") == 4
     assert not gpus.failures()
 
 
