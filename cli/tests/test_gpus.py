@@ -12,6 +12,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from stand_in_gpus import MB, StandInGpus
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_ports
+from vllm_classes import IS_INSTALLED, WeightsServer
 from vllm_stand_in import StandInVllm
 
 from roost.cli.doctor.findings import FindingSeverity
@@ -129,6 +130,17 @@ def test_the_gpu_check_times_each_kind_of_wake_and_allows_moves_only_after_one_h
     assert len(vllm.pids("serve")) == 2
     assert [may_move(driver_of(device)) for device in "012"] == [move == "on", move == "on", False]
     assert (gpus.used(0), gpus.used(1), gpus.parked()) == (0, 0, set())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not IS_INSTALLED or sys.platform != "linux", reason="needs Linux, and PyTorch and vLLM as .ci/run installs them")
+def test_the_gpu_check_wakes_a_vllm_from_its_file_of_weights(roost_on, tmp_path):
+    gpus, server = StandInGpus(tmp_path / "gpus", [100 * MB], llama_cpp=False), WeightsServer(tmp_path, "a")
+    (tmp_path / "models.toml").write_text(server.entry())
+    code, view = roost_on(gpus, "doctor", "--gpu", "--models", tmp_path / "models.toml", ROOST_WORKER_VLLM_SPARE="false")
+    states = {each["step"]: each["state"] for each in view["wakes"]}
+    assert states.pop("disk") in ("on", "untested"), view  # a file on a tmpfs cannot leave the page cache
+    assert (code, states, len(server.starts)) == (0, {"ram": "on", "park": "on", "move": "off"}, 2), view
 
 
 @pytest.mark.slow
