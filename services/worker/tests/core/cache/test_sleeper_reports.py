@@ -6,7 +6,7 @@ from roost.cluster.memory.pools import Holding
 from roost.cluster.models.tiers import Sleeper, WeightsPlace
 from roost.cluster.replica import Replica
 from roost.worker.core.cache.residency import Residency
-from roost.worker.core.cache.statuses import sleeper_of
+from roost.worker.core.cache.sleep import describe_sleeper
 
 
 @pytest.mark.parametrize(
@@ -19,4 +19,4 @@ from roost.worker.core.cache.statuses import sleeper_of
     ],
 )
 def test_a_report_follows_what_was_measured(facts, expected):
-    assert sleeper_of(Residency(1, Replica("a"), 1, **facts)) == expected
+    assert describe_sleeper(Residency(1, Replica("a"), 1, **facts), 0.0) == expected

@@ -11,7 +11,6 @@ from roost.cluster.replica import Replica, log_fields
 from roost.infra.telemetry.logs import get_logger
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.core.cache.residency import Cause, Residency
-from roost.worker.core.cache.statuses import sleeper_of
 from roost.worker.metrics import WorkerMetrics
 
 REQUEST: Final = Cause("request")
@@ -53,8 +52,6 @@ class ModelHistory:
         self._failed_checks.pop(residency.model, None)
         cause = self._cause_of(residency)
         elapsed_s = self._clock() - residency.load_started_at
-        if has_slept:
-            self._metrics.sleep.woke(sleeper_of(residency), elapsed_s)
         self._emit(residency, "woke" if has_slept else "loaded", cause, elapsed_s, max_parallel)
 
     def load_failed(self, residency: Residency, why: str) -> None:

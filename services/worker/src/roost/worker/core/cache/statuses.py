@@ -8,7 +8,7 @@ from typing import Final
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.memory.pools import Footprint
 from roost.cluster.models.replicas import merged
-from roost.cluster.models.tiers import Sleeper, StorageTier, StoredModel, WeightsPlace
+from roost.cluster.models.tiers import Sleeper, StorageTier, StoredModel
 from roost.cluster.replica import Replica
 from roost.cluster.tracking.table_versions import ChangeLog, edited
 from roost.cluster.work import ModelWork
@@ -17,6 +17,7 @@ from roost.scheduler.tuning.values import DEFAULT_TUNING
 from roost.worker.core.agent_tasks import TaskTracker
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.cache.sleep import describe_sleeper
 from roost.worker.core.slots import Slots
 from roost.worker.core.tiers import Tiers
 from roost.worker.core.time_estimates import TimeEstimates
@@ -175,7 +176,7 @@ class Statuses:
         """
         expected = self._expected
         if residency.stage is _ASLEEP:
-            sleeper = sleeper_of(residency, expected.start_s(residency))
+            sleeper = describe_sleeper(residency, expected.start_s(residency))
             return StoredModel(StorageTier.ASLEEP, residency.size_bytes, 0, residency.footprint, sleeper)
         is_closing = residency.stage is Stage.CLOSING and residency.awake is not None
         if not (is_closing or residency.is_draining):
@@ -297,14 +298,6 @@ class Statuses:
             self.pinned_bytes -= before.size_bytes
         if after is not None and after.is_pinned:
             self.pinned_bytes += after.size_bytes
-
-
-def sleeper_of(residency: Residency, wake_s: float = 0.0) -> Sleeper:
-    """Describe a server that is asleep or waking."""
-    place = WeightsPlace.RAM
-    if residency.file_bytes:
-        place = WeightsPlace.DISK if residency.wake_kind.is_from_disk else WeightsPlace.PAGE_CACHE
-    return Sleeper(place, residency.file_bytes, is_parked=residency.is_parked, can_move=residency.other_gpus is not None, wake_s=wake_s)
 
 
 def _as_one(by_number: Mapping[int, ModelStatus]) -> ModelStatus:
