@@ -8,7 +8,7 @@ from virtual_cluster.loop import clock
 
 from neighbours import rules
 from neighbours.models import CHAT, KINDS, TRANSCRIBE, Model
-from neighbours.server import FAULTS, TOKEN_S
+from neighbours.server import FAULTS, TOKEN_S, WAKE_FAULTS
 
 SOON_S = 20.0  # for a start to begin, once nothing is in its way
 LONG_COUNT = 6  # tokens of a busy caller's answers
@@ -302,6 +302,22 @@ async def another_machine(world):
     world.check(len(after) <= len(before), rules.MORE_HELPS, f"a round took {len(before)} starts, and now takes {len(after)}")
 
 
+async def broken_sleeper(world):
+    """A sleeper is killed, or its wake hangs, fails or is wrong. Its next request is still answered, and correctly."""
+    sleepers = [server for server in world.servers if server.is_asleep and not (server.is_stopping or server.ended.done())]
+    if not sleepers:
+        return
+    server = world.rng.choice(sleepers)
+    can_be_probed = not server.wakes and server.model.kind.route == CHAT  # later wakes rely on the plug-in's checksums
+    fault = world.rng.choice(["killed", *(each for each in WAKE_FAULTS if can_be_probed or each != "wrong")])
+    world.note(f"{server} meets a fault: {fault}")
+    server.model.has_failed_to_wake = True
+    server.wake_fault = fault
+    if fault == "killed":
+        server.kill()
+    await world.ask(server.model)
+
+
 async def rest(world):
     """Without callers, the starts end, and each worker reports the servers that it has."""
     await settle(world)
@@ -319,4 +335,5 @@ async def rest(world):
 
 
 DRAWN = (documents, long_prompt, long_prompt, overlong_prompt, failed_start, hung_start, pasted_flags, background, rush, rush, rounds)
+OF_SLEEP = ([], [broken_sleeper], [broken_sleeper, rounds])
 OF_LENGTHS = ([], [long_response], [overlong_prompt_before_load, long_response])

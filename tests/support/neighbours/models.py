@@ -67,6 +67,7 @@ class Model:
     size_bytes: int = 0
     fraction: float = 0.0
     sleeps: bool = False
+    has_failed_to_wake: bool = False
     pasted: tuple = ()
     fault: str = ""
     servers: list = field(default_factory=list)  # all that it has had

@@ -28,7 +28,7 @@ FIRST_REPLICA = "8. a first replica comes before a spare one"
 SLEEPS = "9. a server sleeps if it can, and a wake changes no answer"
 
 RESERVE_BYTES = 1.5 * GB  # of a card, for the worker's margin and its rounding
-SLEEPER_BYTES = 2.5 * GB  # that a worker may reserve of each card for a sleeping server
+SLEEPER_BYTES = 2.75 * GB  # that a worker may reserve of each card for a sleeping server
 TRIAL_S = 1.5  # at least, between the single requests with which a scheduler tries a silent worker again
 TOGETHER_S = 15.0  # servers that end within this time may have been evicted for one load
 
@@ -48,6 +48,7 @@ class Neighbourhood(World):
         self.cards = []
         self.start_s = rng.choice((6.0, 6.0, 12.0, 40.0))
         self.measures_cache = rng.random() < 0.7  # as vLLM 0.36 does, and 0.32 does not
+        self.parking, self.disk = "none", "ample"
         self.episode = ""
         self.in_use = set()
         self.open = []
@@ -113,8 +114,9 @@ class Neighbourhood(World):
 
     def on_stop(self, server):
         self.note(f"{server} is stopped")
-        if server.is_serving and not server.freeze:
+        if server.is_serving and not (server.freeze or server.wake_fault):
             self._judge_eviction(server)
+        if server.is_ready and not (server.freeze or server.model.has_failed_to_wake) and self.disk != "fills up":
             self._judge_lost_sleep(server)
 
     def _displacing(self, server):
@@ -147,7 +149,7 @@ class Neighbourhood(World):
             [card], [(model, tokens)] = server.cards, waiting
             awake_bytes = sum(each.given_bytes for each in self.on(card) if each is not server and not each.is_asleep)
             needed_bytes = model.generous_bytes(card, max(tokens, model.longest_tokens)) + SLEEPER_BYTES * len(self.on(card))
-            could_sleep = len(self.on(card)) < 4 and awake_bytes + needed_bytes + RESERVE_BYTES <= card.usable
+            could_sleep = self.parking != "none" or awake_bytes + needed_bytes + RESERVE_BYTES <= card.usable
             self.check(not could_sleep, SLEEPS, f"{server} is stopped for {model.name}")
 
     # --- requests ---

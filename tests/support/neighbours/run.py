@@ -4,6 +4,7 @@ import asyncio
 import importlib
 import random
 import sys
+from types import SimpleNamespace
 
 from virtual_cluster import audit, machine
 from virtual_cluster.cluster import COORDINATOR, TRUSTING, Cluster, Service
@@ -14,15 +15,17 @@ from virtual_cluster.network import NetworkLoop
 from neighbours import cards, episodes
 from neighbours.models import draw_models
 from neighbours.rules import Neighbourhood
-from neighbours.server import SOCKET_PORT, Server
+from neighbours.server import SOCKET_PORT, Server, StandInParking, parking_support
 from roost.gateway.text_client import TextClient
 from roost.infra.http import client
 from roost.infra.telemetry.metrics import ServiceMetrics
 from roost.worker import app
 from roost.worker.control.resources import read_ahead
-from roost.worker.engines.command import launch
+from roost.worker.engines.command import engine, launch
+from roost.worker.engines.command.sleep.weights_file import WeightsFiles
 from roost.worker.execution import prompt_length
 from roost.worker.gpu import discovery, health, monitor
+from roost.worker.hosting import sleep_disk
 from roost.worker.settings import WorkerSettings
 
 CARD_GB = (12, 24, 24, 48, 80, 80)
@@ -46,6 +49,7 @@ SLOWER_TIMERS = {
     "worker.engines.command.startup.MAX_POLL_S": 2.0,
     "worker.engines.command.startup.MIN_POLL_S": 2.0,
     "worker.gpu.monitor.SAMPLE_S": 2.0,
+    "worker.hosting.model_sleep.MEASURE_S": 15.0,
     "worker.hosting.model_stops.FILE_CHECK_S": 10.0,
     "worker.rpc.delivery.CHECK_INTERVAL_S": 1.0,
 }
@@ -67,7 +71,14 @@ def install():
     async def count_tokens(query):
         return sum(len(text) for _, text in query.texts) // 4
 
+    def disk_usage(_):
+        return SimpleNamespace(total=4000 * cards.GB, free=0 if Server.world.disk == "full" else 2000 * cards.GB)
+
     cards.install()
+    engine.ServerParking, engine.parking_support = StandInParking, parking_support
+    sleep_disk.shutil = SimpleNamespace(disk_usage=disk_usage)
+    WeightsFiles._find = lambda _: []
+    WeightsFiles.measure = lambda files: (files._process.file_bytes,) * 2
     prompt_length.count_in_child = count_tokens
     read_ahead.read_files = lambda *_: 0  # the weights are sparse files of their real sizes
     launch.ServerProcess = Server
@@ -134,11 +145,16 @@ def play(seed, folder):
     first = draw_cards(rng, "worker-0", rng.choice((1, 1, 1, 2, 2, 3, 4, 4, 6, 8)))
     played = [episodes.rounds, *rng.sample(episodes.DRAWN, 2), episodes.rest]
     played[-1:-1] = random.Random(f"lengths {seed}").choice(episodes.OF_LENGTHS)
+    of_sleep = random.Random(f"sleep {seed}")
+    played[-1:-1] = of_sleep.choice(episodes.OF_SLEEP)
     has_sidecars = seed % GOSSIP_EVERY == GOSSIP_SEED
     if rng.random() < (0.6 if has_sidecars else 0.1):
         draw_cards(rng, "worker-1", rng.choice((1, 2)))
         played[0] = episodes.another_machine
     Server.world = world = Neighbourhood(rng, loop, GpuCluster(folder, has_sidecars=has_sidecars), draw_models(rng, first))
+    world.parking = of_sleep.choice(("none", "in place", "in place", "moves"))
+    world.disk = of_sleep.choice(("ample", "ample", "ample", "full", "fills up"))
+    world.note(f"parking is {world.parking}, and the disk {world.disk}")
     world.note(f"NVML lists {first[0].pids} pids, and vLLM is {'0.36' if world.measures_cache else '0.32'}")
     world.note(f"the models are {', '.join(map(str, world.models.values()))}")
     try:

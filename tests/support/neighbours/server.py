@@ -17,6 +17,7 @@ from virtual_cluster.loop import Process, clock, current
 
 from neighbours import cards
 from neighbours.models import CHAT, EMBED, GRAPH_BYTES, RERANK, TRANSCRIBE
+from roost.worker.engines.command.parking.server_parking import ParkingSupport, ServerParking
 from roost.worker.engines.command.server_process import ProcessUse
 
 CONTEXT_BYTES = 500_000_000  # on each card, outside the fraction
@@ -26,6 +27,8 @@ STEP_TOKENS = 8192  # the longest step of a prefill, which takes all activations
 PREFILL_S, TOKEN_S = 5e-5, 2.0  # for one token; slow tokens keep a server busy with few events
 BURST_TOKENS = 5000  # in each event of an answer with a length
 SLEEP_S = 3.0
+PARK_S = 1.7
+WAKE_FAULTS = ("hang", "wrong", "error")
 SOCKET_PORT = 1  # a Unix socket is a host of the virtual network
 FAULTS = {
     "hub": "OSError: We couldn't connect to 'https://huggingface.co' to load the files",
@@ -65,7 +68,9 @@ class Server:
         self._key = self.flags.get("--api-key") or environment.get("VLLM_API_KEY")
         self._address = (self.flags["--uds"], SOCKET_PORT) if "--uds" in self.flags else ("127.0.0.1", int(self.flags["--port"]))
         self._busy_s, self._measured_at, self._requests = 0.0, clock.now, 0
-        self._is_hung = False
+        self._is_hung = self._is_corrupt = False
+        self.file_bytes = self.parked_bytes = self.wakes = 0
+        self.wake_fault = ""  # one of WAKE_FAULTS
         self._process = Process(str(self), self.worker.host)
         self.model.servers.append(self)
         self._process.start(self._run())
@@ -92,7 +97,7 @@ class Server:
         if (is_loading or self._requests) and not self.freeze:
             self._busy_s += clock.now - self._measured_at
         self._measured_at = clock.now
-        return ProcessUse(2 * cards.GB + self._moved_bytes * len(self.cards), self._busy_s, 0, self.freeze == "process")
+        return ProcessUse(2 * cards.GB + self._moved_bytes * len(self.cards) + self.parked_bytes, self._busy_s, 0, self.freeze == "process")
 
     def partial_downloads(self):
         return {}
@@ -220,14 +225,41 @@ class Server:
         self._take(-self._activation_bytes)
         self._activation_bytes = 0
         self._freed_bytes = self.cards[0].held[self] - CONTEXT_BYTES - GRAPH_BYTES
-        self._moved_bytes = int(self.model.kind.weights_bytes / len(self.cards))
+        self._moved_bytes = 0 if self.file_bytes else int(self.model.kind.weights_bytes / len(self.cards))
         self._take(-self._freed_bytes)
 
     async def _wake(self):
+        self.world.check(not self.parked_bytes, "9. a parked server is restored before its wake", str(self))
         self._take(self._freed_bytes)
         await asyncio.sleep(SLEEP_S)
-        self.is_asleep, self._moved_bytes = False, 0
+        if self.wake_fault == "hang":
+            await asyncio.Event().wait()
+        if self.wake_fault == "error":
+            return error(500, "A chunk of the weights' file has changed")
+        self._is_corrupt = self.wake_fault == "wrong"
+        self.is_asleep = False  # it keeps the RAM that it has pinned
+        self.wakes += 1
         self.world.on_ready(self)
+        return {}
+
+    def _write_weights(self, command):
+        """The plug-in's commands."""
+        is_full = command == "write" and self.world.disk == "fills up"
+        if command in ("write", "ram") and not is_full:
+            self.file_bytes = int(self.model.kind.weights_bytes) if command == "write" else 0
+        return {"results": [{"error": FAULTS["disk"] if is_full else "", "is_writing": False}]}
+
+    async def park(self):
+        self.world.note(f"{self} is parked")
+        await asyncio.sleep(PARK_S)
+        self.parked_bytes = self.cards[0].held.pop(self, 0)
+
+    async def unpark(self, index):
+        await asyncio.sleep(PARK_S / 2)
+        if not self.ended.done():
+            self.cards = [cards.by_worker[self.worker.name][index]]
+            self._take(self.parked_bytes)
+            self.parked_bytes = 0
 
     # --- HTTP ---
 
@@ -265,7 +297,11 @@ class Server:
         if self.can_sleep and path in ("/sleep?level=1", "/release_memory_occupation"):
             return await self._sleep() or {}
         if self.can_sleep and path in ("/wake_up", "/resume_memory_occupation"):
-            return await self._wake() or {}
+            return await self._wake()
+        if path == "/collective_rpc":
+            return self._write_weights(body["args"][0])
+        if path == "/v1/completions" and self.model.kind.route == CHAT:
+            return {"choices": [{"text": "!!!!" if self._is_corrupt else " 5, 6"}]}
         listed_tokens = self.model.kind.context if self.is_sglang else self.context_tokens
         metric = "sglang:max_total_num_tokens %d\n" if self.is_sglang else 'vllm:cache_config_info{kv_cache_size_tokens="%d"} 1.0\n'
         replies = {
@@ -331,6 +367,7 @@ class Server:
             left, step = int(stated[1]) - len(begun) // 4, BURST_TOKENS
             count, reason = (left, "stop") if left <= count else (count, "length")
         answer = answer_to(text_of(messages[0])[:40], len(begun) // 4 + count)[len(begun) :]
+        answer = "!" * len(answer) if self._is_corrupt else answer
         identity = {"id": "chatcmpl-1", "created": 1, "model": body["model"]}
         usage = {"prompt_tokens": tokens, "completion_tokens": count, "total_tokens": tokens + count}
         usage["prompt_tokens_details"] = {"cached_tokens": 0}
@@ -351,6 +388,23 @@ class Server:
         send(event([{"index": 0, "delta": {}, "finish_reason": reason}]) + event([], usage=usage) + "data: [DONE]\n\n")
         send("")
         return None
+
+
+class StandInParking(ServerParking):
+    """Stands in for the calls into the driver."""
+
+    async def park(self):
+        await self._process.park()
+
+    async def unpark(self, device):
+        await self._process.unpark(int(device.removeprefix("GPU-"), 16))
+        self.device = device
+
+
+def parking_support(spec, _):
+    if Server.world.parking == "none" or spec.gpu_setup is None or len(spec.gpu_setup.devices) != 1:
+        return ParkingSupport("the driver cannot park it")
+    return ParkingSupport(may_move=Server.world.parking == "moves")
 
 
 def limit_of(body):
