@@ -281,7 +281,7 @@ class Server:
                     writer.write(b"HTTP/1.1 %d OK\r\nContent-Type: application/json\r\n" % status)
                     writer.write(b"Content-Length: %d\r\n\r\n%s" % (len(text), text))
 
-    async def _respond(self, head, body, reader, writer):
+    async def _respond(self, head, body, reader, writer):  # noqa: PLR0911 - one for each route
         path, name = head.split()[1], self.flags["--served-model-name"]
         if path == f"/v1/{self.model.kind.route}":
             self.world.on_request(self, is_probe=body.get("max_tokens") == 1)
