@@ -7,6 +7,7 @@ The rest of vLLM is not imported. The few names that those three modules take fr
 
 import contextlib
 import ctypes
+import gc
 import logging
 import mmap
 import os
@@ -62,6 +63,7 @@ class StandInCuda:
         self.on_change = lambda _size_bytes: None  # of the mapped memory
         self._patch_torch()
         self._patch_vllm(site)
+        gc.freeze()  # as vLLM's worker does after its start, since each sleep and wake collects garbage
 
     def allocate(self, tag, size_bytes):
         """Allocate in one of vLLM's pools, as its C extension does for PyTorch, and return the memory."""
@@ -112,7 +114,7 @@ class StandInCuda:
         torch.cuda.Stream, torch.cuda.stream = Stream, _on_stream
 
     def _patch_vllm(self, site):
-        logging.basicConfig(level=logging.INFO, format="%(levelname)s 01-01 %(message)s")
+        logging.basicConfig(level=os.environ.get("VLLM_LOGGING_LEVEL", "WARNING"), format="%(levelname)s 01-01 %(message)s")
         plugins = os.environ.get("VLLM_PLUGINS", "roost_sleep")  # vLLM's own ones need the rest of it
         platform = types.SimpleNamespace(is_cuda_alike=lambda: True, is_rocm=lambda: False)
         runtime = types.SimpleNamespace(cudaMemcpy=ctypes.memmove)

@@ -1,0 +1,96 @@
+"""Measure how fast a wake reads its file, and how much time Roost adds to a swap. Exit with 1 if either misses its requirement.
+
+    python bench/worker/bench_sleep.py [--parts read,swap] [--gb 2] [--rounds 3] [--swaps 20] [--folder .] [--python VLLM_PYTHON]
+    python bench/worker/bench_sleep.py --parts read --gb 16 --settings 8:8 16:8 16:4     # THREADS:CHUNK_MIB of the plug-in
+
+read: a whole wake of the plug-in over vLLM's own allocator, against the fastest of several plain reads of the same file in `--folder`.
+From the disk, those include O_DIRECT. Without a GPU, CUDA is a stand-in whose mapping, copies and checksums take no time, and PyTorch
+and vLLM are those that .ci/run installs. A virtual machine's disk may be its host's cache.
+
+swap: `roost serve` with 2 stand-in servers on a stand-in GPU that holds one. A swap's request takes this much longer than one to a model
+that is awake. That includes the stand-in's own sleep and wake, and a first sleep and wake of each server is left out.
+"""
+
+import argparse
+import json
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import httpx
+
+ROOT = Path(__file__).parents[2]
+sys.path += [str(ROOT / folder) for folder in ("tests/support", "services/worker/tests/support")]
+from foreground import Foreground
+from local_cluster import clean_environment
+from stand_in_gpus import MB, StandInGpus
+from vllm_classes import NEWEST_SITE, PYTHON, SUPPORT
+
+REQUIRED_READ_RATIO, REQUIRED_ADDED_S = 0.7, 0.2
+
+
+def compare_reads(flags: argparse.Namespace) -> bool:
+    """Print a row for each setting and tier, and return whether all meet the requirement."""
+    with tempfile.TemporaryDirectory(dir=flags.folder.resolve()) as folder:
+        arguments = [NEWEST_SITE, folder, str(flags.gb), str(flags.rounds), *flags.settings]
+        command = [flags.python, Path(__file__).with_name("wake_speed.py"), *arguments]
+        output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+    rows = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+    print(f"{rows[0]['bytes'] / 1e9:.1f} GB, {'on a GPU' if rows[0]['has_gpu'] else 'on a stand-in for CUDA'}")
+    for row in rows:
+        wake = f"sleep {row['sleep_s']:.3f} s, wake {row['wake_s']:.3f} s ({row['bytes'] / row['wake_s'] / 1e9:.1f} GB/s)"
+        plain = f"plain read {row['plain_s']:.3f} s ({row['how']})"
+        print(f"  {row['setting']:6} {row['tier']:10}  {wake}, {plain}: {row['plain_s'] / row['wake_s']:.2f} times its speed")
+    return all(row["plain_s"] / row["wake_s"] >= REQUIRED_READ_RATIO for row in rows)
+
+
+def time_swaps(folder: Path, swaps: int) -> bool:
+    """Print the time that a swap adds to a request, and return whether it meets the requirement."""
+    gpus = StandInGpus(folder / "gpus", [100 * MB], llama_cpp=False)  # type: ignore[no-untyped-call]
+    program = folder / "program"
+    program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -I -S "{SUPPORT}/stand_in_server.py" 0 "$@"\n')
+    program.chmod(0o755)
+    entry = f'preset = "vllm"\nsource = "hf:some/model"\nsize = "55MB"\noptions.program = "{program}"\noptions.env.HF_HUB_OFFLINE = "1"\n'
+    (folder / "models.toml").write_text(f"[models.a]\n{entry}[models.b]\n{entry}")
+    words = ["serve", "models.toml", "--port=0", "--console-port=0", "--coordinator-port=0", f"--state-dir={folder}"]
+    environment = {**clean_environment(), **gpus.environment, "ROOST_MODELS_DIR": str(folder / "files")}
+    with Foreground([sys.executable, "-m", "roost.cli", *words], folder / "output", environment) as server:
+        url, pids = server.printed(r"(http://\S+)/v1")[1], set()
+        with httpx.Client(base_url=url, timeout=60, trust_env=False) as client:
+
+            def ask(model: str) -> float:
+                began_at = time.perf_counter()
+                response = client.post("/v1/completions", json={"model": model, "prompt": "hello", "stream": False}).raise_for_status()
+                pids.add(json.loads(response.json()["choices"][0]["text"])["pid"])
+                return time.perf_counter() - began_at
+
+            added = [ask(model) - ask(model) for model in "ab" * (2 + swaps // 2)][4:]
+    if len(pids) != 2 or min(gpus.holders(0).values(), default=0):  # type: ignore[no-untyped-call]
+        sys.exit("a server was started again, or has outlived Roost")
+    print(f"Roost adds {statistics.median(added):.3f} s to a swap (median of {len(added)}; at most {max(added):.3f} s)")
+    return statistics.median(added) <= REQUIRED_ADDED_S
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--parts", default="read,swap")
+    parser.add_argument("--gb", type=float, default=2.0)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--swaps", type=int, default=20)
+    parser.add_argument("--folder", type=Path, default=Path())
+    parser.add_argument("--python", default=PYTHON)
+    parser.add_argument("--settings", nargs="*", default=[])
+    flags, results = parser.parse_args(), []
+    if "read" in flags.parts:
+        results.append(compare_reads(flags))
+    if "swap" in flags.parts:
+        with tempfile.TemporaryDirectory() as folder:
+            results.append(time_swaps(Path(folder), flags.swaps))
+    sys.exit(0 if all(results) else 1)
+
+
+if __name__ == "__main__":
+    main()
