@@ -69,6 +69,7 @@ def measure(backend: Any, path: Path, rounds: int, *, is_cached: bool) -> dict[s
 
     sleeps, wakes = [], []
     plain: dict[str, list[float]] = {}
+    direct: dict[str, list[float]] = {}
     for _ in range(rounds):
         began_at = time.perf_counter()
         backend.suspend()
@@ -82,18 +83,20 @@ def measure(backend: Any, path: Path, rounds: int, *, is_cached: bool) -> dict[s
                 prepare()
                 with suppress(OSError):  # not every file system reads directly
                     seconds = read_plainly(path, threads, call_mib * MIB, flags)
-                    plain.setdefault(f"{threads} x {call_mib} MiB{', direct' if flags else ''}", []).append(seconds)
+                    (direct if flags else plain).setdefault(f"{threads} x {call_mib} MiB", []).append(seconds)
     plain_s, how = min((statistics.median(times), how) for how, times in plain.items())
-    return {"sleep_s": statistics.median(sleeps), "wake_s": statistics.median(wakes), "plain_s": plain_s, "how": how}
+    direct_s = min(map(statistics.median, direct.values()), default=0.0)
+    return {"sleep_s": statistics.median(sleeps), "wake_s": statistics.median(wakes), "plain_s": plain_s, "how": how, "direct_s": direct_s}
 
 
 def main() -> None:
     site, folder, size_gb, rounds, *settings = sys.argv[1:]
     count = max(1, round(float(size_gb) * 1e9 / ALLOCATION_BYTES))
     plugin, _kept = allocate(site, count)
-    for setting in settings or [f"{plugin.THREADS}:{plugin.CHUNK_BYTES // MIB}"]:
-        plugin.THREADS, chunk_mib = map(int, setting.split(":"))
-        plugin.CHUNK_BYTES, plugin.MIN_THREADS = chunk_mib * MIB, plugin.THREADS
+    for setting in settings or ["default"]:
+        if setting != "default":
+            plugin.THREADS, chunk_mib = map(int, setting.split(":"))
+            plugin.CHUNK_BYTES, plugin.MIN_THREADS = chunk_mib * MIB, plugin.THREADS
         backend = plugin.FileBackend()
         backend.obey("open", folder)
         backend.obey("file", "")

@@ -51,7 +51,9 @@ def test_a_plain_server_sleeps_where_it_has_a_gpu_with_its_own_memory():
     assert not sleeps(spec_of(preset="transformers"))
 
 
-@pytest.mark.parametrize("flag", ["--worker_extension_cls=mine.Extension", "--sleep-mode-backend=mine", "--distributed-executor-backend=ray"])
+@pytest.mark.parametrize(
+    "flag", ["--worker_extension_cls=mine.Extension", "--sleep-mode-backend=mine", "--distributed-executor-backend=ray"]
+)
 def test_the_plugin_leaves_alone_an_entry_with_its_own_workers_or_back_end(flag):
     assert can_use_plugin(spec_of())
     assert not can_use_plugin(spec_of(f'args = ["{flag}"]'))

@@ -21,6 +21,7 @@ pytestmark = [
 ]
 WORKER = """
 import asyncio, pathlib, sys
+sys.path += sys.argv[3:]
 from gpu_worker import gpu_worker
 from server_worker import complete
 async def main():
@@ -104,8 +105,8 @@ async def test_adapters_that_are_loaded_between_sleeps_survive_them(tmp_path, se
 
 
 async def test_a_killed_worker_leaves_no_sleeper_and_no_file(tmp_path, server):
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([os.environ["PYTHONPATH"], *sys.path])}
-    with subprocess.Popen([sys.executable, "-c", WORKER, tmp_path, catalogue(tmp_path, server)], env=environment) as worker:  # noqa: ASYNC220
+    command = [sys.executable, "-c", WORKER, tmp_path, catalogue(tmp_path, server), *sys.path]
+    with subprocess.Popen(command) as worker:  # noqa: ASYNC220
         try:
             await eventually(lambda: (tmp_path / "swapped").exists() or worker.poll() is not None)
             processes = psutil.Process(worker.pid).children(recursive=True)

@@ -58,7 +58,7 @@ async def idle_spare(vllm):
 
 
 def warnings(logs):
-    return [entry["event"] for entry in logs if entry["log_level"] == "warning" and entry["event"].startswith("vllm")]
+    return [entry["event"] for entry in logs if entry["log_level"] == "warning" and entry["event"].startswith(("vllm", "server_starts"))]
 
 
 async def test_each_swap_takes_the_idle_spare_and_gives_it_the_models_arguments_and_key(vllm):

@@ -104,7 +104,7 @@ class StandInCuda:
             return target
 
         torch.set_num_threads(1)
-        torch.empty = lambda *size, device=None, pin_memory=False, **options: empty(*size, **options)
+        torch.empty = lambda *size, device=None, pin_memory=False, **options: empty(*size, **options)  # noqa: PLW0108
         torch.as_tensor = view
         torch.Tensor.to = lambda tensor, target: tensor if isinstance(target, torch.device) else to(tensor, target)
         torch.Tensor.copy_ = copy_later

@@ -36,14 +36,14 @@ _NAMED_BY: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Suspect:
+class SpeedupSuspect:
     """The speedup to leave out next. If no error names it, only a start that then succeeds shows that it was the cause."""
 
     speedup: Speedup
     is_named: bool = False
 
 
-def suspect_of(speedups: Sequence[Speedup], output: Sequence[str], exit_code: int | None, *, is_last_size: bool) -> Suspect | None:
+def suspect_of(speedups: Sequence[Speedup], output: Sequence[str], exit_code: int | None, *, is_last_size: bool) -> SpeedupSuspect | None:
     """Return which of a failed server's `speedups` to leave out, or None if that would not help.
 
     `is_last_size`: the worker will not try again with more memory.
@@ -52,14 +52,14 @@ def suspect_of(speedups: Sequence[Speedup], output: Sequence[str], exit_code: in
     if not _OUT_OF_MEMORY.search(errors):  # the sleep's allocator names itself in that error too
         for speedup, pattern in _NAMED_BY.items():
             if speedup in speedups and pattern.search(errors):
-                return Suspect(speedup, is_named=True)
+                return SpeedupSuspect(speedup, is_named=True)
     is_mistyped = exit_code == USAGE_ERROR and CONNECTOR_FLAG not in errors
     if not speedups or is_mistyped or any(map(_WRONG_SETTINGS.search, output)):
         return None
     if speedups[0] not in _NAMED_BY:
-        return Suspect(speedups[0])
+        return SpeedupSuspect(speedups[0])
     is_corrected = _CORRECTED.search(errors) or any(map(_OUT_OF_MEMORY.search, output))
-    return None if is_corrected and not is_last_size else Suspect(Speedup.SLEEP)
+    return None if is_corrected and not is_last_size else SpeedupSuspect(Speedup.SLEEP)
 
 
 def without(speedups: Sequence[Speedup], *lacking: Speedup) -> list[Speedup]:

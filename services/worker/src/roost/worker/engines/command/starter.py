@@ -20,7 +20,7 @@ from roost.worker.engines.command.command_line import CommandLine, can_use_plugi
 from roost.worker.engines.command.crash_backoff import settings_of
 from roost.worker.engines.command.launch import Launch, launch_of, placeholder_values
 from roost.worker.engines.command.server_process import ServerProcess
-from roost.worker.engines.command.speedups import Speedup, Suspect, suspect_of, without
+from roost.worker.engines.command.speedups import Speedup, SpeedupSuspect, suspect_of, without
 from roost.worker.engines.command.startup import unless_stalled, wait_ready, watch_downloads, watch_work
 from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of
 from roost.worker.engines.command.vllm.cache_server import NO_USAGE_REPORTS
@@ -129,7 +129,7 @@ class ServerStarter:
     async def start(self, request: ServerStartRequest) -> ReadyServer:
         """Start the server. A failed start leaves no process behind. Raises ModelLoadFailed, OSError."""
         spec, speedups = request.spec, self.speedups_for(request.spec)
-        blamed: list[tuple[Suspect, str]] = []
+        blamed: list[tuple[SpeedupSuspect, str]] = []
         while True:
             clock = _AttemptClock(partial(self._context.on_download, spec))
             ready, why = await self._attempt(request, speedups, clock)
@@ -148,7 +148,7 @@ class ServerStarter:
             log.info("server_start_retried", model=spec.name, without=suspect.speedup.value)
             clock.discount(clock.elapsed_s)
 
-    def _suspect(self, spec: ModelSpec, server: ReadyServer) -> Suspect | None:
+    def _suspect(self, spec: ModelSpec, server: ReadyServer) -> SpeedupSuspect | None:
         output = self._context.logs.get(spec.as_replica)
         lines = [] if output is None else output.of_last_run()
         is_last_size = spec.gpu_setup is not None and spec.gpu_setup.is_retry

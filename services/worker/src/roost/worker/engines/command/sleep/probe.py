@@ -27,13 +27,13 @@ _RESULT_FIELDS: Final = frozenset({"choices", "text", "data", "embedding", "resu
 
 
 @dataclass(frozen=True, slots=True)
-class ProbeResult:
+class WakeResult:
     """What a response says, without its ids, times and counts."""
 
     text: str
     numbers: tuple[float, ...]
 
-    def matches(self, other: ProbeResult) -> bool:
+    def matches(self, other: WakeResult) -> bool:
         if self.text != other.text or len(self.numbers) != len(other.numbers):
             return False
         return math.dist(self.numbers, other.numbers) <= TOLERANCE * max(MIN_LENGTH, math.hypot(*self.numbers))
@@ -44,7 +44,7 @@ class WakeProbe:
     """A request, and its result before the server's first sleep."""
 
     call: ControlCall
-    expected: ProbeResult
+    expected: WakeResult
 
     async def passes(self, api: ControlApi) -> bool:
         """Return whether the server still gives that result. Raises ControlError."""
@@ -66,14 +66,14 @@ async def find_probe(api: ControlApi) -> WakeProbe | None:
     return None
 
 
-def result_of(response: str) -> ProbeResult:
+def result_of(response: str) -> WakeResult:
     """Parse a response's body. One that is not JSON has an empty result."""
     try:
         values = list(_values(json.loads(response)))
     except ValueError, RecursionError:
         values = []
     text = "".join(value for value in values if isinstance(value, str))
-    return ProbeResult(text, tuple(value for value in values if isinstance(value, int | float)))
+    return WakeResult(text, tuple(value for value in values if isinstance(value, int | float)))
 
 
 def _values(node: object) -> Iterator[object]:

@@ -31,10 +31,10 @@ from vllm.logger import init_logger
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-THREADS = 16  # that read, divided among the server's GPUs. Each pins 2 chunks of RAM
-MIN_THREADS = 4  # for each GPU
+THREADS = 16  # that read for each GPU, if it has as many cores to itself. Each pins 2 chunks of RAM
+MIN_THREADS = 4  # even with fewer cores, to keep a disk busy
 BLOCK_BYTES = 2 * 2**20  # has one checksum. PyTorch allocates multiples of it
-CHUNK_BYTES = 4 * BLOCK_BYTES  # is read and copied at once
+CHUNK_BYTES = 2 * BLOCK_BYTES  # is read and copied at once. A small one stays in the CPU's cache, but each costs time under the GIL
 BATCH_BLOCKS = 256  # whose checksums are computed together, in about 16 MB of GPU memory
 FREE_DISK_BYTES = 2**30  # that the file must leave
 
@@ -106,7 +106,7 @@ class Lane:
         self.memories = [memoryview(buffer.numpy()) for buffer in self.buffers]
 
 
-class WeightsFile:
+class SavedWeights:
     """Saves and restores the `weights` pool of one GPU. Create it before the server's first request."""
 
     def __init__(self, allocator: Any, folder: str) -> None:
@@ -164,7 +164,8 @@ class WeightsFile:
                 lane.stream.synchronize()
 
     def _add_lanes(self) -> None:
-        count = min(max(MIN_THREADS, THREADS // torch.cuda.device_count()), len(self._chunks()))
+        cores = len(os.sched_getaffinity(0)) // torch.cuda.device_count()
+        count = min(THREADS, max(MIN_THREADS, cores), len(self._chunks()))
         while len(self._lanes) < max(1, count):
             self._lanes.append(Lane(self._device))
 
@@ -337,7 +338,7 @@ def _mapper_of(allocator: Any) -> Any:
 class FileBackend(CuMemBackend):  # type: ignore[misc]
     """vLLM's own back end, unless `uses_file` is set."""
 
-    weights: WeightsFile | None = None
+    weights: SavedWeights | None = None
     uses_file = False
     is_in_file = False  # from a sleep until the weights are restored
 
@@ -373,7 +374,7 @@ class FileBackend(CuMemBackend):  # type: ignore[misc]
         """Run one of the commands of `WorkerExtension.roost_sleep`, and return the state."""
         if command == "open" and self.weights is None:
             _mapper_of(self.allocator)
-            self.weights = WeightsFile(self.allocator, folder)
+            self.weights = SavedWeights(self.allocator, folder)
         if self.weights is None:
             raise RuntimeError("the weights' file is not open")
         if command != "status" and self.is_in_file:
