@@ -1,6 +1,7 @@
 """The lower bound on a prompt's tokens, by which it is refused before its model loads."""
 
 import json
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +10,7 @@ from hub_folders import LLAMA_8B, write_folder, write_tokenizer
 from roost.cluster.model_spec import ModelSpec
 from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, RESPONSES, HttpRequest
 from roost.worker.context.count_child import CountQuery, least_tokens
-from roost.worker.context.prompt_texts import takes_whole_prompt, texts_in, token_ids_in
+from roost.worker.context.prompt_texts import looks_longer, takes_whole_prompt, texts_in, token_ids_in
 from roost.worker.engines.command.families.hub_model import hub_model_of
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.execution.prompt_length import count_in_child
@@ -92,6 +93,20 @@ def test_earlier_messages_count_only_if_the_template_keeps_them(bound, template,
     assert 0.97 * kept * WORDS < bound(body, template) <= kept * WORDS
 
 
+@pytest.mark.parametrize("content", ["each.content.split('</seed:think>')[-1]", "each.content[:100]"])
+def test_what_a_template_cuts_from_a_message_does_not_count(bound, content):
+    body = request(CHAT, messages=[QUESTION, said("assistant", f"<seed:think>{LONG}</seed:think>So."), QUESTION])
+    assert bound(body) > 0.97 * WORDS
+    assert bound(body, EVERY_MESSAGE.replace("each.content", content)) == 0
+
+
+@pytest.mark.parametrize(
+    ("text", "is_longer"), [("lengthy " * 300, False), ("lengthy " * 500, True), ("a " * 1000, True), ("7" * 1000, True)]
+)
+def test_a_prompt_looks_long_by_its_bytes_words_or_digits(text, is_longer):
+    assert looks_longer([("user", text + " ")], 1000) == is_longer
+
+
 @pytest.mark.parametrize("messages", [7, [], [7, None], [said(["user"], {"text": 1})], [said("user", [{"type": "text", "text": 1}])]])
 @pytest.mark.parametrize("route", [CHAT, MESSAGES, RESPONSES, COMPLETIONS])
 def test_a_malformed_prompt_is_left_to_its_server(bound, route, messages):
@@ -139,3 +154,11 @@ async def test_a_damaged_tokenizer_fails_only_its_own_process(tmp_path):
     (path := tmp_path / "tokenizer.json").write_text("{")
     with pytest.raises(ValueError, match="ValueError"):
         await count_in_child(CountQuery([("last", LONG)], 10, tokenizer=str(path)))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits a process's memory")
+@pytest.mark.parametrize("code", ["'x' * (messages | length * 10**8 // 4)", "messages.__class__.__mro__[1]"])
+async def test_a_template_gets_neither_much_memory_nor_pythons_objects(code):
+    query = CountQuery([("user", LONG)], 10, "{% set taken = " + code + " %}" + EVERY_MESSAGE)
+    assert await count_in_child(query) == 0

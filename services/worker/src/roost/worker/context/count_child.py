@@ -5,8 +5,9 @@ leaves both to this process.
 """
 
 import re
+import resource
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -14,27 +15,24 @@ import msgspec
 lazy from jinja2.sandbox import ImmutableSandboxedEnvironment
 lazy from tokenizers import Tokenizer
 
+MAX_CPU_S: Final = 10
+MAX_MEMORY_BYTES: Final = 2 * 2**30
 MAX_CHARACTERS_PER_TOKEN: Final = 256  # the longest real tokens are runs of spaces
 PIECE_CHARACTERS: Final = 32_768  # that are tokenized at a time, so that the count can stop at the limit
 EDGE_TOKENS: Final = 8  # by which a piece may be shorter beside other text, with which its ends merge
 SURE_SHARE: Final = 0.99  # of the count; a server's library may split some characters otherwise than the file says
 
-_MARK: Final = "Zq7Mark"
 _QUESTION: Final = {"role": "user", "content": "Why?"}
 _ANSWER: Final = {"role": "assistant", "content": "So."}
 _CALL: Final = {"id": "call00001", "type": "function", "function": {"name": "look", "arguments": {}}}
-# For each role, a conversation in which it has said _MARK some turns ago.
-_TRIALS: Final = {
-    "system": [{"role": "system", "content": _MARK}, _QUESTION, _ANSWER, _QUESTION],
-    "user": [{"role": "user", "content": _MARK}, _ANSWER, *[_QUESTION, _ANSWER] * 50, _QUESTION],
-    "assistant": [_QUESTION, {"role": "assistant", "content": _MARK}, *[_QUESTION, _ANSWER] * 50, _QUESTION],
-    "tool": [
-        _QUESTION,
-        {"role": "assistant", "content": "", "tool_calls": [_CALL]},
-        {"role": "tool", "content": _MARK, "name": "look", "tool_call_id": _CALL["id"]},
-        *[_ANSWER, _QUESTION] * 50,
-    ],
+# For each role, the messages before and after one that it has said many turns ago.
+_TRIALS: Final[dict[str, tuple[list[object], list[object]]]] = {
+    "system": ([], [_QUESTION, _ANSWER, _QUESTION]),
+    "user": ([], [_ANSWER, *[_QUESTION, _ANSWER] * 50, _QUESTION]),
+    "assistant": ([_QUESTION], [*[_QUESTION, _ANSWER] * 50, _QUESTION]),
+    "tool": ([_QUESTION, {"role": "assistant", "content": "", "tool_calls": [_CALL]}], [_ANSWER, _QUESTION] * 50),
 }
+_TOOL_FIELDS: Final = {"name": "look", "tool_call_id": _CALL["id"]}
 _GENERATION_TAG: Final = re.compile(r"\{%-?\s*(?:end)?generation\s*-?%\}")  # marks the output for training
 
 
@@ -52,8 +50,10 @@ class CountQuery(msgspec.Struct):
 
 def least_tokens(query: CountQuery) -> int:
     """Return the tokens of those texts that the template is seen to keep."""
-    dropped = {role for role in _TRIALS.keys() & {role for role, _ in query.texts} if not _keeps(query.template, role)}
-    texts = [text.strip() for role, text in query.texts if role not in dropped]
+    by_role: dict[str, list[str]] = {}
+    for role, text in query.texts:
+        by_role.setdefault(role, []).append(text.strip())
+    texts = [text for role, said in by_role.items() for text in _kept(query.template, role, said)]
     if not query.tokenizer:
         return sum(map(len, texts)) // MAX_CHARACTERS_PER_TOKEN
     tokenizer = Tokenizer.from_file(query.tokenizer).compile()
@@ -69,15 +69,39 @@ def _count(texts: Iterable[str], limit: int, tokens_of: Callable[[str], int]) ->
     return int(SURE_SHARE * tokens)
 
 
-def _keeps(template: str, role: str) -> bool:
-    """Return whether a template puts an earlier message of this role into the prompt."""
+def _kept(template: str, role: str, texts: list[str]) -> list[str]:
+    """Return those of a role's texts that a template puts whole into the prompt. It may drop the role, its reasoning or a long end."""
+    if role not in _TRIALS:
+        return texts
+    before, after = _TRIALS[role]
+    message = {"role": role, "content": "\n".join(texts), **(_TOOL_FIELDS if role == "tool" else {})}
+    prompt = _rendered(template, [*before, message, *after])
+    kept, start = [], 0
+    for text in texts:
+        for form in (text, _as_json(text)[1:-1]):
+            if (found := prompt.find(form, start)) >= 0:
+                kept.append(text)
+                start = found + len(form)
+                break
+    return kept
+
+
+def _rendered(template: str, messages: Sequence[object]) -> str:
     environment = ImmutableSandboxedEnvironment(trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"])
-    environment.filters["tojson"] = lambda value, *_, **__: msgspec.json.encode(value).decode()  # Jinja's own takes other arguments
+    environment.filters["tojson"] = lambda value, *_, **__: _as_json(value)  # Jinja's own takes other arguments
     values = {"add_generation_prompt": True, "bos_token": "", "eos_token": "", "strftime_now": lambda _: ""}
     with suppress(Exception):  # a template may raise anything, also for a conversation that it does not accept
-        return _MARK in environment.from_string(_GENERATION_TAG.sub("", template)).render(messages=_TRIALS[role], **values)
-    return False
+        return environment.from_string(_GENERATION_TAG.sub("", template)).render(messages=messages, **values)
+    return ""
+
+
+def _as_json(value: object) -> str:
+    return msgspec.json.encode(value).decode()
 
 
 if __name__ == "__main__":
+    # Jinja's sandbox bounds neither loops nor the size of a string. macOS refuses a limit on memory.
+    for kind, most in ((resource.RLIMIT_CPU, MAX_CPU_S), (resource.RLIMIT_DATA, MAX_MEMORY_BYTES)):
+        with suppress(ValueError, OSError):
+            resource.setrlimit(kind, (most, most))
     sys.stdout.write(str(least_tokens(msgspec.json.decode(sys.stdin.buffer.read(), type=CountQuery))))

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from itertools import zip_longest
 from typing import Final
 
+from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import Table, array, table
 from roost.relay.routes import CHAT, COMPLETIONS, LLAMA_COMPLETION, MESSAGES, RESPONSES
 from roost.worker.engines.upstream.request_body import UpstreamBody
@@ -60,6 +61,15 @@ def texts_in(request: UpstreamBody) -> list[RoleText]:
     for message, following in zip_longest(turns, turns[1:]):
         texts += _turn_texts(message, following)
     return texts
+
+
+def looks_longer(texts: list[RoleText], tokens: int) -> bool:
+    """Return whether texts probably have this many tokens: by their bytes, or by their words and digits."""
+    joined = " ".join([text for _, text in texts]).encode(errors="replace")
+    if len(joined) >= TOKEN_BYTES * tokens:
+        return True
+    without_digits = joined.translate(None, b"0123456789")
+    return len(joined) - len(without_digits) + len(without_digits.split()) >= tokens
 
 
 def _turn_texts(message: Table, following: Table | None) -> Iterator[RoleText]:

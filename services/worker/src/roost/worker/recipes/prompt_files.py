@@ -23,13 +23,18 @@ class PromptFiles(NamedTuple):
     tokenizer: str = ""
 
 
+def may_change_prompts(entry: ModelSpec) -> bool:
+    """Return whether an entry's arguments let its server make or cut prompts otherwise than the model's files say."""
+    return has_flag(entry.args, *_OTHER_PROMPT_FLAGS)
+
+
 def read_prompt_files(entry: ModelSpec, store: ModelStore) -> PromptFiles | None:
     """Return None if the files are not on disk, or the server may not follow them. A GGUF model needs none. Raises OSError."""
     if entry.engine == LLAMA_SERVER:
         path = store.existing_file(entry)
         stored = "" if path is None else find_template(path).decode(errors="replace")
         return PromptFiles(str(entry.options.get("chat_template", "")) or stored)
-    if not has_family(entry) or has_flag(entry.args, *_OTHER_PROMPT_FLAGS):
+    if not has_family(entry) or may_change_prompts(entry):
         return None
     folder = local_folder(entry, next(iter(store.files_of(entry)), None))
     if folder is None or not (folder / TOKENIZER_FILE).is_file():
