@@ -239,3 +239,12 @@ def test_a_macro_that_is_a_mapping_stops_only_the_commands_that_use_it():
     models = {"good": {"cmd": SERVE, "filters": {"setParams": "${rules}"}}, "bad": {"cmd": SERVE + " ${rules}"}}
     _, catalogue, _ = converted({"macros": {"rules": {"top_k": 1}}, "models": models})
     assert catalogue.names == ("good",)
+
+
+async def test_an_entry_with_a_hidden_secret_is_not_imported(tmp_path, roost):
+    config, file = tmp_path / "config.yaml", tmp_path / "models.toml"
+    config.write_text(yaml.safe_dump({"models": {"m": {"cmd": f"{SERVE} --hf-token ..."}}}))
+    result = await roost("models", "import", str(config), "--models", str(file))
+    assert result.code
+    assert "secret" in result.err
+    assert not file.exists()

@@ -3,7 +3,8 @@
 import asyncio
 import json
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 import psutil
@@ -13,6 +14,7 @@ from server_worker import STAND_IN, complete, ready, stand_in, worker_with
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.memory.pools import Footprint
 from roost.infra.http.client import HttpClient
 from roost.worker.engines.command.address import reserve_address
 from roost.worker.engines.command.command_line import is_relayed, template_of
@@ -215,3 +217,27 @@ def test_the_worker_sends_the_key_that_vllm_will_demand(tmp_path, config, args, 
 def test_a_config_file_that_would_hide_the_server_is_refused(tmp_path, config):
     with pytest.raises(ModelLoadFailed):
         read_config(spec_of(LOCAL + with_config(tmp_path, config) + 'options.host = "127.0.0.1"'))
+
+
+@pytest.mark.parametrize(("args", "key"), [([], "variable"), (["--api-key", "flag,other"], "flag")])
+def test_the_worker_sends_the_key_that_llama_cpp_will_demand(args, key):
+    spec = spec_of(f'preset = "llama.cpp"\nsource = "path:/m.gguf"\nargs = {json.dumps(args)}\noptions.env.LLAMA_API_KEY = "${{MINE}}"')
+    with ExitStack() as held:
+        assert reserve_address(spec, template_of(spec), {"MINE": "variable"}, held).key == key
+
+
+@pytest.mark.parametrize(
+    ("config", "args", "is_refused"),
+    [
+        ("pipeline-parallel-size: 2", [], True),
+        ("data_parallel_size: 2\ntensor-parallel-size: 2", [], True),
+        ("pipeline-parallel-size: 2", ["--pipeline-parallel-size", "2"], False),
+        ("pipeline-parallel-size: 2\ndistributed-executor-backend: ray", [], False),
+        ("tensor-parallel-size: 2", [], False),
+    ],
+)
+def test_a_config_file_that_asks_for_gpus_which_the_server_would_not_get_is_refused(tmp_path, config, args, is_refused):
+    on_cpu = spec_of(LOCAL + with_config(tmp_path, config, *args))
+    assert read_config(on_cpu)
+    with pytest.raises(ModelLoadFailed, match="args") if is_refused else nullcontext():
+        read_config(replace(on_cpu, footprint=Footprint(1, 1, 0)))
