@@ -13,6 +13,7 @@ from virtual_cluster.world import World
 
 from neighbours.cards import GB
 from neighbours.models import CHAT, DENSE_FACTOR, EMBED, RERANK, TRANSCRIBE, Model
+from roost.cluster.models.auto_size import RESPONSE_TOKENS
 
 ANSWERED = "1. a request that a worker can answer is answered"
 NO_IDLE_WAIT = "2. no request waits beside idle hardware"
@@ -171,7 +172,10 @@ class Neighbourhood(World):
         return call
 
     async def ask_for_length(self, model, length, **fields):
-        """Ask a chat model for an answer that ends by itself after `length` tokens. It gets all of that or an error."""
+        """Ask a chat model for an answer that ends by itself after `length` tokens. It gets all of that or an error.
+
+        Without a limit, it is sure only of RESPONSE_TOKENS.
+        """
         text = f"{f'length={length}':<40}"
         model.longest_tokens = max(model.longest_tokens, length)
         self.open.append(ask := Ask(model, length))
@@ -180,6 +184,8 @@ class Neighbourhood(World):
         finally:
             self.open.remove(ask)
         self.note(f"{length} tokens from {model.name}, with {fields}: {call}")
+        if not call.error and "max_tokens" not in fields:
+            length = max(min(length, RESPONSE_TOKENS), call.tokens[2])
         detail = f"{call} has {len(call.text) // 4} of {length} tokens, and counts {call.tokens}"
         self.check(call.error or call.text == answer_to(text, length), ANSWERED, detail)
         self.check(call.error or call.tokens[::2] == (11, length), ANSWERED, detail)

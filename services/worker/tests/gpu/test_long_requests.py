@@ -10,6 +10,7 @@ from server_worker import complete, ready
 from stand_in_gpus import StandInGpus
 
 from roost.cluster.errors import InvalidField, ResponseCut
+from roost.cluster.models.auto_size import RESPONSE_TOKENS
 from roost.relay.routes import COMPLETIONS, HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.requests.generation import GenerationRequest
@@ -50,6 +51,11 @@ def counting(tokens, max_tokens=120_000, **fields):
     return http_request(f"count={tokens}", max_tokens, **{"temperature": 1, **fields})
 
 
+def unlimited(tokens, **fields):
+    body = json.dumps({"prompt": f"count={tokens}", **fields}).encode()
+    return HttpRequest(COMPLETIONS.path, body, is_stream="stream" in fields, can_continue="logprobs" not in fields)
+
+
 @pytest.mark.parametrize("is_stream", [True, False])
 async def test_only_a_response_that_outgrows_the_cache_evicts_and_it_arrives_whole(running, is_stream):
     def request(tokens):
@@ -60,6 +66,44 @@ async def test_only_a_response_that_outgrows_the_cache_evicts_and_it_arrives_who
     assert await read(running, request(2), []) == (" 1 2", ["stop"], 2)
     assert ready(running) == {"a", "b"}
     assert await read(running, request(LONG), []) == (NUMBERS, ["stop"], LONG)
+
+
+@pytest.mark.parametrize("fields", [{}, {"stream": True}, {"stream": True, "logprobs": 1}])
+async def test_a_runaway_response_without_a_limit_ends_and_evicts_nobody(running, fields):
+    pids = await start(running, "ab")
+    http = unlimited(10 * LONG, **fields)
+    if not http.can_continue:  # its retry gets the memory that is left on the card
+        with pytest.raises(ResponseCut):
+            await read(running, http, [])
+    text, reasons, tokens = await read(running, http, [])
+    assert (reasons, len(text.split())) == (["length"], tokens)
+    assert NUMBERS.startswith(text)
+    assert tokens >= RESPONSE_TOKENS
+    assert ready(running) == {"a", "b"}
+    assert await start(running, "b") == pids[1:]
+
+
+@pytest.mark.parametrize("fields", [{"stream": True}, {"stream": True, "logprobs": 1}])
+async def test_a_response_without_a_limit_grows_into_free_memory(running, fields):
+    await start(running, "ab")
+    await running.runtime.unload("b")
+    http = unlimited(LONG, **fields)
+    if not http.can_continue:
+        with pytest.raises(ResponseCut):
+            await read(running, http, [])
+    assert await read(running, http, []) == (NUMBERS, ["stop"], LONG)
+
+
+async def test_a_prompt_that_looks_short_enough_waits_for_no_count(running, monkeypatch):
+    counts = []
+
+    async def count(query):
+        counts.append(query)
+        return 0
+
+    monkeypatch.setattr("roost.worker.execution.prompt_length.count_in_child", count)
+    assert await complete(running, "a", "lengthy " * 20_000)  # more bytes than the context has tokens
+    assert not counts
 
 
 async def test_a_stream_that_cannot_be_continued_fails_and_only_its_retry_evicts(running):

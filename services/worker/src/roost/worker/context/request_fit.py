@@ -50,7 +50,7 @@ class RequestFit:
         self.lacks_memory = False  # a larger cache might have held it, but there was none to be had
         self.counted_tokens: int | None = None  # of its prompt, once a server has been asked; 0 if it has not said
         self.is_counted_from_files = False  # as far as those could show that it is too long
-        self.needs_whole_limit = False  # it has failed before, because its response filled the cache
+        self.needs_whole_limit = False  # it has a limit, and has failed before because its response filled the cache
         self._stated_limit = prompt.max_tokens  # `lower_max_tokens` may send less
         self._tokens_after_cut = 0  # of output that the next attempt is sure of
         self._prompt = prompt
@@ -108,7 +108,7 @@ class RequestFit:
         if self._tokens_after_cut:
             return size._replace(response_tokens=self._tokens_after_cut)
         if self.needs_whole_limit:
-            return size._replace(response_tokens=max_tokens or size.context_limit)
+            return size._replace(response_tokens=max_tokens)
         if max_tokens <= size.response_tokens:
             return size
         tokens = max_tokens if prompt.ignores_eos else prompt.field("min_tokens", int) or 0
@@ -205,6 +205,16 @@ class RequestFit:
         is_for_cache = tokens >= min(FILLED_SHARE * cache_tokens, lowered_end)  # and not for a default limit of the server
         return tokens if is_early and is_for_cache and tokens < size.context_limit - CONTEXT_SLACK else 0
 
+    def may_be_endless(self, size: AutoSize, ending: Ending) -> bool:
+        """Return whether a response without a limit has had what any response is sure of. It then ends rather than evict a model in use."""
+        return not self._stated_limit and ending.output_tokens >= size.response_tokens * self._prompt.choices
+
+    def need_beyond(self, size: AutoSize, prompt_tokens: int, cut_tokens: int) -> CacheNeed:
+        """Return the cache that takes a response beyond the `cut_tokens` at which its server has ended it."""
+        stated_limit = self._stated_limit
+        likely = min(prompt_tokens + stated_limit if stated_limit else 2 * cut_tokens, size.context_limit)
+        return CacheNeed(min(cut_tokens + STEP_AFTER_CUT, likely), likely, is_earned=not stated_limit)
+
     def need_after_cut(self, size: AutoSize, ending: Ending, cut_tokens: int, kept_tokens: int) -> CacheNeed:
         """Give a response its whole limit back, and return its need. Its next attempt has `kept_tokens` of the output in its prompt."""
         prompt, stated_limit = self._prompt, self._stated_limit
@@ -215,8 +225,7 @@ class RequestFit:
         self._resumed_tokens = kept_tokens
         self._tokens_after_cut = cut_tokens - prompt_tokens - kept_tokens + STEP_AFTER_CUT
         self.counted_tokens = prompt_tokens + kept_tokens
-        likely = min(ending.prompt_tokens + stated_limit if stated_limit else 2 * cut_tokens, size.context_limit)
-        return CacheNeed(min(cut_tokens + STEP_AFTER_CUT, likely), likely)
+        return self.need_beyond(size, ending.prompt_tokens, cut_tokens)
 
     def was_cut(self, loaded: ModelSpec, prompt_tokens: int, output_tokens: int) -> bool:
         """Return whether a response has ended only because the model's present context is full."""

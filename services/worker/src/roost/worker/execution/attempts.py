@@ -242,7 +242,7 @@ class RequestAttempts:
         size = self._readiness.size_of(job) if counts.choices_at_limit and residency.can_grow else None
         if size is not None:
             cut_tokens = run.fit.cut_tokens(size, residency.request_tokens, counts)
-        if size is None or not cut_tokens:
+        if size is None or not cut_tokens or self._readiness.ends_at_cut(run, size, counts, cut_tokens):
             for chunk in ending.release():
                 yield chunk
             return

@@ -10,7 +10,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.models.auto_size import AutoSize
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.context.overflow import exceeded_context
-from roost.worker.context.request_fit import FILLED_SHARE, STEP_AFTER_CUT
+from roost.worker.context.request_fit import FILLED_SHARE, STEP_AFTER_CUT, Ending
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.jobs import Job
 from roost.worker.core.memory.options import CacheNeed
@@ -74,7 +74,7 @@ class ReplicaReadiness:
         """Wait until the vLLM or SGLang server that the worker has sized is large enough for a request, as far as it can be."""
         job = run.job
         earlier_tokens = self._cut_prompts.get(_prompt_key(run), 0) if self._cut_prompts else 0
-        run.fit.needs_whole_limit = earlier_tokens > 0
+        run.fit.needs_whole_limit = earlier_tokens > 0 and run.body.max_tokens > 0
         while job.lease.residency.has_paged_cache:
             if (size := self.size_of(job)) is None:
                 return
@@ -86,16 +86,22 @@ class ReplicaReadiness:
                 job.lease.need = run.fit.paged_need(size)
             is_too_small = not job.lease.residency.can_hold(job.lease.need.required)
             has_moved = run.can_move and is_too_small and (self._moves_to_larger(run) or self._joins_restart(run))
-            if not (has_moved or self._core.growth.prepare(job, self._clock()) or self._grows_beyond(job, earlier_tokens)):
+            if not (has_moved or self._core.growth.prepare(job, self._clock()) or self._grows_beyond(run, size, earlier_tokens)):
                 return
             await self._wait_in_queue(run)
 
-    def _grows_beyond(self, job: Job, cut_tokens: int) -> bool:
+    def _grows_beyond(self, run: AdmittedRequest, size: AutoSize, cut_tokens: int) -> bool:
         """Get a retry that cannot have its whole limit at least more than the `cut_tokens` (0: none) of its last try. Return whether."""
-        residency, need = job.lease.residency, job.lease.need._replace(required=cut_tokens + STEP_AFTER_CUT)
-        if not cut_tokens or residency.can_hold(min(need.required, need.likely)):
+        if not cut_tokens:
             return False
-        return self._core.growth.grow(job, need, residency.request_tokens, self._clock())
+        job, residency, now = run.job, run.job.lease.residency, self._clock()
+        if run.fit.needs_whole_limit:
+            need = job.lease.need._replace(required=cut_tokens + STEP_AFTER_CUT)
+        else:
+            need = run.fit.need_beyond(size, 0, cut_tokens)
+        if residency.can_hold(min(need.required, need.likely)):
+            return False
+        return self._core.growth.grow(job, need, residency.request_tokens, now)
 
     async def _count_before_growth(self, run: AdmittedRequest, size: AutoSize) -> bool:
         """Have the server count a prompt, or else the model's files show that it is too long. Return whether that has given a count."""
@@ -106,7 +112,8 @@ class ReplicaReadiness:
             fit.counted_tokens = await boundary.prompt_tokens(self._host.model_of(run.job.lease.residency), run.body)
         if not fit.counted_tokens:
             fit.is_counted_from_files = True
-            fit.counted_tokens = await self._preparation.prompt_lengths.overlong_tokens(run.job.model, run.body, size.context_limit)
+            lengths = self._preparation.prompt_lengths
+            fit.counted_tokens = await lengths.overlong_tokens(run.job.model, run.body, size.context_limit, is_thorough=True)
         return fit.counted_tokens > 0
 
     async def grow_after_rejection(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
@@ -122,6 +129,13 @@ class ReplicaReadiness:
             return False
         run.fit.lacks_memory = not self._core.growth.grow(run.job, need, context_tokens, self._clock())
         return not run.fit.lacks_memory
+
+    def ends_at_cut(self, run: AdmittedRequest, size: AutoSize, ending: Ending, cut_tokens: int) -> bool:
+        """Return whether a response may be endless, and only a model in use has the memory for more of it."""
+        if not run.fit.may_be_endless(size, ending):
+            return False
+        need = run.fit.need_beyond(size, ending.prompt_tokens, cut_tokens)
+        return not self._core.growth.can_grow_harmlessly(run.job, need, self._clock())
 
     def grow_after_cut(self, run: AdmittedRequest, need: CacheNeed) -> bool:
         """Get a cache of `need` for a response that its server has cut. Return whether there is one to be had."""

@@ -104,6 +104,19 @@ class CacheGrowth:
         residency, need = job.lease.residency, job.lease.need
         return not residency.can_hold(need.likely) and self._resizer.can_grow_freely(job, self._step_for(residency, need), now)
 
+    def can_grow_harmlessly(self, job: Job, need: CacheNeed, now: float) -> bool:
+        """Return whether a job can have a cache that is worth a restart, without evicting a model in use."""
+        residency, options = job.lease.residency, self._sizer.options_of(job.replica)
+        if self.replica_for(job.replica, need, now, may_start=False) != job.replica:
+            return True
+        if options is None:
+            return False
+        step = self._step_for(residency, need)
+        choice = self._sizer.for_restart(job.replica, options, step, now)
+        worthwhile_tokens = min(MIN_GROWTH * self._present_tokens(residency), step.likely, options.sizes.most)
+        is_harmless = not choice.evicts or bool(choice.idle_victims)
+        return is_harmless and choice.option.tokens >= worthwhile_tokens and self._resizer.can_grow(job, step, now)
+
     def grow(self, job: Job, need: CacheNeed, context_tokens: int, now: float) -> bool:
         """Restart a server whose `context_tokens` were too few for a job. Return whether the job is back in the queue."""
         residency = job.lease.residency
@@ -125,7 +138,7 @@ class CacheGrowth:
 
         required, likely = scaled(need.required), scaled(max(need.required, need.likely))
         step = max(likely, GROWTH_FACTOR * (present or residency.cache_tokens))
-        return CacheNeed(required, likely, max(need.ample, GROWTH_FACTOR * step))
+        return CacheNeed(required, likely, max(need.ample, GROWTH_FACTOR * step), is_earned=need.is_earned)
 
     def _present_tokens(self, residency: Residency) -> int:
         options = self._sizer.options_of(residency.replica)
