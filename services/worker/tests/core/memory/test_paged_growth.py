@@ -9,6 +9,7 @@ from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.models.auto_size import AutoSize
 from roost.cluster.replica import Replica
 from roost.sim.load.request import SimRequest
+from roost.worker.core.cache.sleep import residue_on
 from roost.worker.core.memory.growth import paged_need
 from roost.worker.core.memory.options import CacheSizes, ModelOptions, RunOption
 
@@ -159,3 +160,10 @@ def test_models_that_fit_together_at_their_needs_stop_swapping_after_one_round(o
         world.ask(name, prompt, max_tokens)
         assert world.ask(name, prompt).result == "ok"
     assert (world.starts(), [name for name in "abc" if world.running(name)]) == (starts, ["a", "b", "c"])
+
+
+@pytest.mark.parametrize(("names", "prompt", "leaves_space"), [("ab", 100, True), ("a", 100, False), ("ab", 19_000, False)])
+def test_a_cache_leaves_space_for_the_sleeper_of_a_rival_unless_a_request_needs_it(names, prompt, leaves_space):
+    world = PagedWorld(weights=dict.fromkeys(names, 30_000))
+    assert world.ask("a", prompt).result == "ok"
+    assert (world.card - world.running("a").holding.size_bytes >= residue_on(world.card)) == leaves_space

@@ -59,7 +59,7 @@ class Evictor:
         waiting to load, or None if the aim is only to get back within the memory budget.
         """
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
-        named = {replica: place for place, replica in enumerate(() if head is None else head.idle_victims or head.in_place_of)}
+        named = {replica: place for place, replica in enumerate(() if head is None else self.named_victims(head, now))}
         candidates = self._victims(now) if head is None else self._candidates(wanted, head, tenant, closing, now)
         holder = None if head is None else self._table.port_holder(head.replica)
         displaced = [] if holder is None or holder.stage is Stage.CLOSING else [holder]
@@ -82,12 +82,20 @@ class Evictor:
                 self._preempt(victim, head, tenant, now)
             # A wake ends soon, and the server can then sleep again instead of being stopped.
             is_waking = victim.stage is Stage.LOADING and victim.awake is not None
-            if victim.is_in_use or (is_waking and victim.replica in named):
+            if victim.is_in_use or is_waking:
                 self._table.set_draining(victim, is_draining=True)
                 draining.add(victim.replica)
             elif victim.stage is not Stage.CLOSING:  # a sleeper may just have given its RAM to another victim
                 effects += self._evict(victim, wanted, head, None if victim in displaced else [*closing, *victims], now)
         return draining
+
+    def named_victims(self, load: Residency, now: float) -> tuple[Replica, ...]:
+        """Return the models that a load evicts first. Only a plan's load insists on one that an overdue request holds."""
+        named = load.idle_victims or load.in_place_of
+        if all(lease.evicts_no_other for lease in load.leases):
+            return named
+        resident = self._table.resident
+        return tuple([each for each in named if each not in resident or not self.is_blocked(resident[each], now)])
 
     def _candidates(self, wanted: Holding, head: Residency, tenant: Tenant | None, closing: list[Residency], now: float) -> list[Residency]:
         """Return the models that priorities and tenants' shares let a load evict, in eviction order."""
@@ -170,7 +178,8 @@ class Evictor:
     def forced_out(self, wanted: Holding, head: Residency, now: float) -> list[Replica]:
         """Return the models that the worker's own limits would evict for the load `head`, whatever other workers hold."""
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
-        candidates = sorted(self._victims(now), key=lambda each: each.replica not in head.in_place_of)
+        named = self.named_victims(head, now)
+        candidates = sorted(self._victims(now), key=lambda each: each.replica not in named)
         return [each.replica for each in self._budget.victims(wanted, closing, candidates, NOT_SHARED)]
 
     def give_way(self, share: RamShare, effects: list[CacheEffect], now: float) -> set[Replica]:

@@ -148,7 +148,8 @@ class LoadStarter:
     def _cards_awaited_by(self, load: Residency, now: float) -> tuple[int, ...]:
         resident = self._table.resident.get(load.replica)
         wanted = needs_of(load, resident)
-        return self._evictor.likely_gpus(wanted, now, load.idle_victims or load.in_place_of) + (() if resident is None else resident.cards)
+        likely = self._evictor.likely_gpus(wanted, now, self._evictor.named_victims(load, now))
+        return likely + (() if resident is None else resident.cards)
 
     def _may_pass(self, load: Residency, passed: list[Residency]) -> bool:
         if load.footprint is None or not load.footprint.gpus or load.replica in self._table.resident or load.urgency == BACKGROUND:

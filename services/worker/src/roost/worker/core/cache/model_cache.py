@@ -274,6 +274,7 @@ class ModelCache:
         tenant: Tenant | None = None,
         priority: int = 0,
         need: CacheNeed = NO_NEED,
+        evicts_no_other: bool = False,
     ) -> Acquired:
         """Take a reference to a model for one request, and queue the model's load if needed. Raises ModelTooLarge, NoCapacity.
 
@@ -287,7 +288,7 @@ class ModelCache:
             self._table.queue_load(replica, size_bytes, in_place_of, footprint)
             self._table.waiting[replica].queued_at = now
         residency = self._table.waiting.get(replica) or self._table.resident[replica]
-        lease = Lease(residency, False, tenant, priority != BACKGROUND, priority, need)
+        lease = Lease(residency, False, tenant, priority != BACKGROUND, priority, need, evicts_no_other)
         residency.leases.add(lease)
         if priority:
             self._table.has_priorities = True

@@ -210,6 +210,7 @@ class Lease:
     is_use: bool = True  # False for background work, and for a restart that no request has asked for
     priority: int = 0  # 0-9, or BACKGROUND
     need: CacheNeed = NO_NEED  # of its model's next load
+    evicts_no_other: bool = False  # it is a plan's load, which was priced with its named victims only
     started_at: float = 0.0  # when it last began to run
 
     def __repr__(self) -> str:

@@ -46,6 +46,12 @@ def growth(now: Holding, later: Holding) -> Holding:
     return Holding(most.size_bytes - now.size_bytes, more)
 
 
+def ram_growth(now: Holding, later: Holding) -> Holding:
+    """Return the RAM that a sleep or a parking adds. Neither needs GPU memory, so an overbooked GPU must not prevent them."""
+    more = growth(now, later)
+    return Holding(more.size_bytes, Footprint(0, 0, more.host_bytes))
+
+
 def on_gpus_of(held: Holding, other: Holding) -> Holding:
     """Return a memory reservation with the sizes of `other` and the GPUs of `held`.
 

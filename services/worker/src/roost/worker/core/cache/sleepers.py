@@ -14,7 +14,7 @@ from typing import Final
 from roost.cluster.memory.pools import Holding
 from roost.cluster.sizes import format_size
 from roost.worker.core.cache.residency import CacheEffect, Cause, Park, Residency, Stage
-from roost.worker.core.cache.sleep import as_parked, growth, larger, needs_of, on_gpus_of, with_more_ram
+from roost.worker.core.cache.sleep import as_parked, larger, needs_of, on_gpus_of, ram_growth, with_more_ram
 from roost.worker.core.cache.table import ResidencyTable
 
 NO_SLEEPER_LIMIT: Final = 1024  # the most that --max-sleepers takes; their processes would need terabytes
@@ -52,7 +52,7 @@ class Sleepers:
         With `may_displace`, other sleepers may be stopped for their RAM. The victim then stays until they have gone.
         """
         kept, why = self._kept_by(victim, wanted, leaving, now)
-        if kept is not None and self._budget.gpus_for(more := growth(victim.holding, kept)) is None:
+        if kept is not None and self._budget.gpus_for(more := ram_growth(victim.holding, kept)) is None:
             displaced = self._displaced_for(victim, more, now) if may_displace else None
             if displaced is not None:
                 return [self._stop_for(each, victim) for each in displaced]
@@ -85,11 +85,11 @@ class Sleepers:
             if self._budget.fits_after(wanted, leaving, kept):
                 return kept, ""
         for kept in choices:  # it may lack only the RAM of other sleepers
-            displaced = self._displaced_for(victim, growth(victim.holding, kept), now)
+            displaced = self._displaced_for(victim, ram_growth(victim.holding, kept), now)
             gone = dict.fromkeys([*leaving, *(displaced or ())])
             if displaced and self._budget.fits_after(wanted, gone, kept):
                 return kept, ""
-        if is_awake and self._budget.gpus_for(growth(victim.holding, asleep)) is None:
+        if is_awake and self._budget.gpus_for(ram_growth(victim.holding, asleep)) is None:
             return None, f"the RAM budget (--host-memory) has no space for the {format_size(asleep.host_bytes)} that it would take"
         return None, "the next model needs even the memory that a sleeping server keeps; give that model a smaller `size`"
 
@@ -128,7 +128,7 @@ class Sleepers:
         """Park a sleeper that no load waits for, if that takes only free RAM."""
         if sleeper.stage is not Stage.ASLEEP or sleeper.parking is None or sleeper.is_parked or sleeper.replica in self._table.waiting:
             return []
-        has_ram = self._budget.gpus_for(growth(sleeper.holding, as_parked(sleeper.holding))) is not None
+        has_ram = self._budget.gpus_for(ram_growth(sleeper.holding, as_parked(sleeper.holding))) is not None
         return [self._begin_park(sleeper)] if has_ram else []
 
     def slept(self, sleeper: Residency, holding: Holding) -> list[CacheEffect]:
@@ -147,7 +147,7 @@ class Sleepers:
         must_park, sleeper.must_park = sleeper.must_park, False
         others = [needs_of(load, self._table.resident.get(each)) for each, load in self._table.waiting.items() if each != sleeper.replica]
         is_awaited = any(self._budget.gpus_for(each) is None for each in others)  # it may keep less than was expected
-        if must_park and is_awaited and self._budget.gpus_for(growth(sleeper.holding, as_parked(sleeper.holding))) is not None:
+        if must_park and is_awaited and self._budget.gpus_for(ram_growth(sleeper.holding, as_parked(sleeper.holding))) is not None:
             return [self._begin_park(sleeper)]
         return []
 

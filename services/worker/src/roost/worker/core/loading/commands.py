@@ -79,7 +79,7 @@ class LoadCommands:
         if len(self._dispatcher.preloads) >= MAX_PRELOADS:
             raise NoCapacity(f"{MAX_PRELOADS} load commands are already in progress", PRELOADS_RETRY_S)
         last_use = resident.last_use if (resident := self._cache.get(replica)) else 0
-        acquired = self._fetches.acquire(spec, now, in_place_of, replica, adapter=adapter)
+        acquired = self._fetches.acquire(spec, now, in_place_of, replica, adapter=adapter, evicts_no_other=leaving.evicts_no_other)
         if restart is not None and acquired.result is CacheResult.HIT:
             acquired.lease.is_use, acquired.lease.residency.last_use = False, last_use  # a restart keeps its place in the eviction order
             self._dispatcher.mark_outdated(acquired.lease.residency, restart)

@@ -76,6 +76,7 @@ class ModelFetches:
         tenant: Tenant | None = None,
         priority: int = 0,
         need: CacheNeed = NO_NEED,
+        evicts_no_other: bool = False,
     ) -> Acquired:
         """Take a lease on the download that an adapter or its model needs, else on its cache entry. Raises ModelTooLarge, NoCapacity."""
         if adapter and self.must_fetch(adapter):
@@ -84,7 +85,15 @@ class ModelFetches:
             self._cache.check_capacity(Replica(spec.name), Holding(spec.memory_bytes, spec.footprint))
             return self.tiers.join(spec.name, now)
         return self._cache.acquire(
-            replica, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant, priority=priority, need=need
+            replica,
+            spec.memory_bytes,
+            now,
+            in_place_of,
+            spec.footprint,
+            tenant=tenant,
+            priority=priority,
+            need=need,
+            evicts_no_other=evicts_no_other,
         )
 
     def stop_fetch(self, name: str) -> None:
