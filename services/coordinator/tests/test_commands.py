@@ -129,6 +129,17 @@ async def test_an_unload_that_times_out_is_cancelled() -> None:
         assert (await unloading).code is Code.DEADLINE_EXCEEDED
 
 
+@pytest.mark.parametrize("code", [0, 5])
+async def test_an_unload_reaches_a_worker_with_gpus_that_may_be_about_to_bring_the_model_back(code: int) -> None:
+    pools = [{"name": "host", "capacity_bytes": 10**9}, {"name": "gpu0", "capacity_bytes": 10**9}]
+    async with running_cluster() as cluster, cluster.worker("restarted", pools=pools) as worker:
+        unloading = cluster.coordinator.UnloadModel(coordinator_pb2.UnloadModelRequest(model="sim-a"), timeout=HANG_TIMEOUT_S)
+        command = await worker.command()
+        assert command.unload_model.model == "sim-a"
+        await worker.answer(command, code=code)
+        assert outcome_fields(await unloading) == []
+
+
 async def test_an_unpin_reaches_the_workers_that_have_the_model_pinned() -> None:
     async with (
         running_cluster() as cluster,

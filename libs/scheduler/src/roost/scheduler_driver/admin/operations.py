@@ -129,10 +129,22 @@ class Operations:
             live = [entry for entry in view.entries.values() if entry.liveness is Liveness.LIVE]
             holders = [entry for entry in live if _holds(entry, model) or _may_await_pin(entry, model)]
         affected = {entry.node_id for entry in holders if _is_affected(entry, action, view.base_of(model))}
+        if isinstance(action, UnloadModel):
+            unaffected = [entry for entry in (holders if worker_id else live) if entry.node_id not in affected]
+            await self._cancel_restoration(unaffected, action, min(timeout_s, REPORT_WAIT_S))
         done = await self._command(sorted(affected), action, timeout_s)
         return _sort_by_worker(
             [*done, *(OperationResult(entry.node_id, is_unchanged=True) for entry in holders if entry.node_id not in affected)]
         )
+
+    async def _cancel_restoration(self, workers: list[WorkerEntry], action: UnloadModel, timeout_s: float) -> None:
+        """Send an unload to workers that seem not to hold the model. After a restart, one with GPUs may be about to bring it back."""
+
+        async def send(worker_id: str) -> None:
+            with suppress(RoostError):  # as far as anyone can see, it has nothing to unload
+                await self._router.command(worker_id, action, timeout_s)
+
+        await asyncio.gather(*(send(entry.node_id) for entry in workers if len(entry.state.pools) > 1))
 
     async def drain(self, worker_id: str, drain: Drain, timeout_s: float) -> int:
         """Drain a worker and return the number of requests that it still has to finish.
