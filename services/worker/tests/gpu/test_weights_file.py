@@ -100,3 +100,16 @@ async def test_a_step_that_gave_another_text_is_not_used_again_until_the_server_
     assert not model.can_sleep
     (server.folder / "version").write_text("2")
     assert (await load(server)).can_write_weights
+
+
+async def test_a_file_that_was_deleted_for_a_download_is_written_again_by_the_next_sleep(tmp_path, load):
+    server = WeightsServer(tmp_path, "a")
+    model = await load(server)
+    expected = await ask(model)
+    await model.prepare_sleep(to_file=True)
+    await model.prepare_sleep(to_file=False)
+    assert (await model.sleep_use()).file_bytes == 0
+    assert server.file() is None or server.file().stat().st_size == 0
+    assert (await model.sleep(to_file=True)).file_bytes == WEIGHTS_BYTES
+    await model.wake()
+    assert await ask(model) == expected

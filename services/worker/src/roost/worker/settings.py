@@ -190,7 +190,7 @@ class WorkerSettings(ServiceSettings):
         ge=0,
         le=MAX_SIZE_BYTES,
         description='disk space for the files that Roost fetches into --models-dir, in bytes or like "200GB"; least recently used files '
-        "are removed to stay within it; 0 for no limit",
+        "are removed to stay within it, and sleepers' files get what is left; 0 for no limit",
     )
     fetch_stall_s: float = Field(
         STALL_S,

@@ -198,9 +198,9 @@ class WorkerModels:
         history, self.file_server = ModelHistory(metrics, clock, around.on_event), FileServer(store)
         hub_cache = self._hub_cache = HubCache(os.environ, models_dir)
         unnamed = UnnamedFiles(models_dir, hub_cache, lambda: cluster.file.catalogue, cluster.uploaded_sources)
-        sleep_disk = SleepDisk(driver, models_dir / "sleep", clock)
+        sleep_disk = SleepDisk(driver, models_dir, settings.disk_budget, clock)
         hub_cache.make_space = lambda size_bytes: unnamed.make_space(size_bytes) | sleep_disk.make_space(size_bytes)
-        store.make_space_with(hub_cache.make_space)
+        store.make_space_with(lambda size_bytes: sleep_disk.fit_budget(size_bytes) | hub_cache.make_space(size_bytes))
         self._fetcher = Fetcher(
             driver, store, self.file_server, recipes, history, self._peer_copier(settings, cluster), hub_cache=hub_cache, changes=changes
         )

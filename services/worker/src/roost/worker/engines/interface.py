@@ -388,7 +388,7 @@ class Sleepable(Protocol):
         """Whether the server can keep its weights in a file. Otherwise they go to RAM, which it may keep after a wake."""
 
     async def prepare_sleep(self, *, to_file: bool) -> None:
-        """Do in advance what would slow the first sleep, while the server serves. Optional, and safe to cancel or to overlap a sleep."""
+        """Write the weights' file in advance if `to_file`, or else delete it. Optional, and safe to cancel or to overlap a sleep."""
 
     async def sleep(self, *, to_file: bool) -> SleepUse:
         """Free the GPU memory. Keep the weights in a file if `to_file`, and otherwise in RAM. Raises EngineFailed."""

@@ -314,7 +314,7 @@ class ModelHost:
                 self.stops.mark_lost(residency, why)
             if residency.awake is not None and await self._sleep_then_wake(hosted):
                 continue
-            while (failure := await self._close(residency, hosted.spec, model)) is not None and self._tasks is not None:
+            while (failure := await self._close(residency, hosted, model)) is not None and self._tasks is not None:
                 log.warning("model_unload_failed", **log_fields(residency.replica), why=str(failure))
                 hosted.closing.set_result(str(failure))
                 hosted.closing, hosted.end = asyncio.get_running_loop().create_future(), asyncio.Event()
@@ -342,10 +342,14 @@ class ModelHost:
         hosted.end = asyncio.Event()
         return await hosted.sleep.sleep_then_wake(hosted.end)
 
-    async def _close(self, residency: Residency, spec: ModelSpec, model: LoadedModel) -> UnloadFailed | None:
+    async def _close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> UnloadFailed | None:
+        spec = hosted.spec
+        # A sleeper's stop frees little, so swaps and other such stops need not wait for it.
+        is_asleep = hosted.sleep is not None and hosted.sleep.is_asleep
+        turn = self._turns.share(residency) if is_asleep else self._turns.take(residency, spec)
         timeout_s = None if engine_kind(spec.engine).is_external else CLOSE_TIMEOUT_S
         try:
-            async with self._turns.take(residency, spec), asyncio.timeout(timeout_s):
+            async with turn, asyncio.timeout(timeout_s):
                 close = partial(boundary.close, model, spec.name)
                 await (close() if self.gpus is None else self.gpus.close(residency, close))
         except TimeoutError:

@@ -6,7 +6,7 @@ A step that fails or is overdue costs only time: the server is stopped, and its 
 import asyncio
 import enum
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from roost.cluster.errors import EngineFailed
@@ -51,7 +51,7 @@ class Means(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class SleepHost:
-    """What a worker's sleeping servers share. `barred` has the means that were overdue, or slower than a start, for each model."""
+    """What a worker's sleeping servers share. `barred` has the means that were overdue, or slower than a start, by name and weights."""
 
     driver: EffectDriver
     gpus: GpuLoads
@@ -60,7 +60,7 @@ class SleepHost:
     history: ModelHistory
     metrics: WorkerMetrics
     clock: Callable[[], float]
-    barred: set[tuple[str, Means]] = field(default_factory=set)
+    barred: set[tuple[str, str, Means]] = field(default_factory=set)
 
 
 class ModelSleep:
@@ -82,20 +82,26 @@ class ModelSleep:
         self._means: Means | None = None  # of its next or present sleep
         self._asleep_bytes: dict[Means, int] = {}  # its RAM, as measured
         self._is_prepared = False
+        self._is_asleep = False
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the server has freed its weights and KV cache, and has not begun to wake."""
+        return self._is_asleep
 
     # --- while it is awake ---
 
     async def plan(self) -> None:
         """Measure the server, choose where its weights go, and tell the cache what it would keep."""
         residency, server = self._residency, self._server
-        use = await server.sleep_use()
+        use = self._with_file_in_ram(await server.sleep_use())
         residency.file_bytes, residency.cached_bytes = use.file_bytes, use.cached_bytes
-        if not residency.wakes:
+        if not (residency.wakes or use.file_bytes):
             self._process_bytes = use.host_bytes or PROCESS_BYTES
         means = Means.RAM if self._may_use(Means.RAM) else None
         if server.can_write_weights and self._may_use(Means.FILE):
             has_file = use.file_bytes > 0 or self._is_prepared
-            if has_file or await self._host.disk.promise(residency, self._weights_bytes):
+            if has_file or await self._host.disk.promise(residency, self._weights_bytes, self._delete_file):
                 means = Means.FILE
         if residency.awake is not None or residency.stage is Stage.CLOSING:  # it was evicted meanwhile
             return
@@ -113,7 +119,8 @@ class ModelSleep:
         """Until cancelled, write the weights in idle time if swaps are to be expected, and keep the plan current."""
         while True:
             await asyncio.sleep(MEASURE_S)
-            if self._means is Means.FILE and not self._is_prepared and self._is_quiet() and self._expects_swaps():
+            is_due = self._means is Means.FILE and not self._is_prepared and self._host.disk.allows_early_write
+            if is_due and self._is_quiet() and self._expects_swaps():
                 try:
                     await self._server.prepare_sleep(to_file=True)
                 except EngineFailed as error:
@@ -121,6 +128,19 @@ class ModelSleep:
                 self._is_prepared = True
             if not self._residency.is_in_use or not self._residency.file_bytes:
                 await self.plan()
+
+    async def _delete_file(self) -> None:
+        """Give an awake server's file up for a download. Its next sleep may then have to use RAM."""
+        if self._residency.stage is Stage.READY:
+            await self._server.prepare_sleep(to_file=False)
+            self._is_prepared = False
+            await self.plan()
+
+    def _with_file_in_ram(self, use: SleepUse) -> SleepUse:
+        """Count a file on a tmpfs as RAM, since the kernel cannot drop its pages."""
+        if not (self._host.disk.is_in_ram and use.file_bytes):
+            return use
+        return replace(use, host_bytes=(use.host_bytes or PROCESS_BYTES) + use.file_bytes)
 
     def _is_quiet(self) -> bool:
         return not (self._residency.is_in_use or self._residency.is_pinned or self._core.cache.has_waiting)
@@ -139,13 +159,16 @@ class ModelSleep:
         return bool(possible) and not cache.budget.fits_together([*held, *possible])
 
     def _may_use(self, means: Means) -> bool:
-        return (self._residency.model, means) not in self._host.barred
+        return (self._residency.model, self._model.fingerprint, means) not in self._host.barred
+
+    def _bar(self, means: Means) -> None:
+        self._host.barred.add((self._residency.model, self._model.fingerprint, means))
 
     def _expected_ram(self, means: Means) -> int:
         if means in self._asleep_bytes:
             return self._asleep_bytes[means]
         if means is Means.FILE:
-            return self._process_bytes
+            return self._process_bytes + self._weights_bytes if self._host.disk.is_in_ram else self._process_bytes
         return self._stated_bytes or self._process_bytes + round(PINNED_FACTOR * self._weights_bytes)
 
     def _holding(self, gpu_bytes: int, host_bytes: int) -> Holding:
@@ -188,8 +211,8 @@ class ModelSleep:
         residency = self._residency
         while True:
             await asyncio.sleep(MEASURE_S)
-            use = await self._server.sleep_use()
-            gpu_bytes = self._host.gpus.listed_residue(residency)
+            use = self._with_file_in_ram(await self._server.sleep_use())
+            gpu_bytes = 0 if residency.is_parked else self._host.gpus.listed_residue(residency)
             held = residency.footprint
             if residency.stage is not Stage.ASLEEP or held is None:
                 return
@@ -207,17 +230,18 @@ class ModelSleep:
 
     async def _sleep(self) -> Holding:
         async def sleep() -> None:
-            use = await self._server.sleep(to_file=self._means is Means.FILE)
+            use = self._with_file_in_ram(await self._server.sleep(to_file=self._means is Means.FILE))
             self._means = Means.FILE if use.file_bytes and self._means is Means.FILE else Means.RAM  # the write may have failed
             self._record(use)
 
         self._residue_bytes = await self._host.gpus.sleep(self._residency, sleep, self._residue_bytes)
         self._is_prepared = self._means is Means.FILE
+        self._is_asleep = True
         return self._holding(self._residue_bytes, self._expected_ram(self._means or Means.RAM))
 
     async def _park(self) -> Holding:
         assert isinstance(self._server, Parkable)  # noqa: S101 - or the cache would not have been told that it can be parked
-        use = await self._host.gpus.park(self._residency, self._server.park)
+        use = self._with_file_in_ram(await self._host.gpus.park(self._residency, self._server.park))
         self._record(use)
         return self._holding(0, use.host_bytes or as_parked(self._residency.unparked or self._residency.holding).host_bytes)
 
@@ -241,6 +265,7 @@ class ModelSleep:
                 has_woken = bool(await self._in_time("wake", means, wake))
 
         async with self._host.turns.share(residency):
+            self._is_asleep = False
             residency.load_started_at = self._host.clock()
             await gpus.wake(residency, restore)
         return has_woken
@@ -251,7 +276,7 @@ class ModelSleep:
         log.info("model_woke", **log_fields(residency.replica), elapsed_s=round(elapsed_s, 3), **residency.wake_kind._asdict())
         if residency.wake_kind.is_from_disk and elapsed_s > self._core.expected.load_s(residency.model):
             log.warning("sleep_file_too_slow", **log_fields(residency.replica), why="a wake from this disk takes longer than a start")
-            host.barred.add((residency.model, Means.FILE))
+            self._bar(Means.FILE)
         host.metrics.sleep.woke(describe_sleeper(residency, elapsed_s), elapsed_s)
         host.history.loaded(residency, self._model.max_parallel, has_slept=True)
         self._core.lifecycle.loaded(residency, self._model.max_parallel, host.clock())
@@ -274,7 +299,7 @@ class ModelSleep:
         if result is not None:
             log.info("sleep_step", **log_fields(self._residency.replica), step=step, elapsed_s=round(elapsed_s, 3))
         elif overdue.is_set():
-            self._host.barred.add((self._residency.model, means))
+            self._bar(means)
             self._failed(step, f"its server did not respond within {elapsed_s:.0f} s, so this model will not use that step again")
         return result
 

@@ -96,8 +96,8 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
         return self._server.sleep is not None and self._server.sleep.can_write_weights
 
     async def prepare_sleep(self, *, to_file: bool) -> None:
-        if to_file and self._server.sleep is not None:
-            await self._server.sleep.write_weights()
+        if (sleep := self._server.sleep) is not None:
+            await (sleep.write_weights() if to_file else sleep.delete_weights())
 
     async def sleep(self, *, to_file: bool) -> SleepUse:
         if (sleep := self._server.sleep) is None:

@@ -63,6 +63,12 @@ class ServerSleep:
             with suppress(ControlError):  # the sleep will try again
                 await self._files.write()
 
+    async def delete_weights(self) -> None:
+        """Delete the weights' files, unless the server sleeps."""
+        if self._files is not None and not self._steps:
+            with suppress(ControlError):  # a server that has ended has no files
+                await self._files.remove()
+
     async def sleep(self, *, to_file: bool) -> SwapStep:
         """Put the server to sleep, and return where its weights are."""
         began_at = time.monotonic()
