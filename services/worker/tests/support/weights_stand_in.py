@@ -3,6 +3,7 @@
 A completion is a hash of the prompt and of every byte of the weights, of the `runtime` pool's constants, and of the adapter's slot if the
 request names one. As in real models, a buffer among the weights and one in the `runtime` pool keep the last prompt.
 Each start adds its process id to FOLDER/starts. A file in FOLDER switches on the fault of its name.
+FOLDER/start_s holds the seconds that a start then takes.
 """
 
 import errno
@@ -14,6 +15,7 @@ import random
 import runpy
 import sys
 import threading
+import time
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
@@ -118,4 +120,6 @@ class Handler(BaseHTTPRequestHandler):
 os.pwrite = write_to_disk
 with (FOLDER / "starts").open("a") as starts:
     starts.write(f"{os.getpid()}\n")
+if has("start_s"):
+    time.sleep(float((FOLDER / "start_s").read_text()))
 listen(Handler).serve_forever()
