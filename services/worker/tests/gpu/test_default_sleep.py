@@ -5,6 +5,7 @@ import sys
 from dataclasses import replace
 
 import pytest
+from gpu_worker import gpu_worker, preset, seen_by
 from server_calls import forward, text_of
 from server_worker import OFFLINE, STAND_IN
 from stand_in_gpus import MB, StandInGpus
@@ -98,6 +99,16 @@ async def test_a_start_that_a_sleep_flag_breaks_does_without_it_and_fails_only_o
         assert Speedup.SLEEP in engine.starter.speedups_for(broken)
     finally:
         await engine.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("max_sleepers", "more"), [(1, ""), (0, ""), (0, "options.sleep = true")])
+async def test_only_a_worker_that_allows_sleepers_starts_servers_in_sleep_mode(tmp_path, monkeypatch, max_sleepers, more):
+    StandInGpus(tmp_path / "gpus", [100 * MB], llama_cpp=False).install(monkeypatch)
+    async with gpu_worker(tmp_path, preset("a", tmp_path, "vllm", f'size = "55MB"\n{more}'), max_sleepers=max_sleepers) as running:
+        seen = await seen_by(running, "a")
+    flags = [flag in seen["argv"] for flag in ("--enable-sleep-mode", "--sleep-mode-backend")]
+    assert [*flags, "VLLM_SERVER_DEV_MODE" in seen["env"]] == [bool(max_sleepers)] * 3
 
 
 def test_sleep_is_blamed_for_a_lack_of_memory_only_when_more_memory_has_not_helped():

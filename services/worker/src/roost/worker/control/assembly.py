@@ -122,6 +122,7 @@ def machine_of(settings: WorkerSettings, gpus: FoundGpus, monitor: GpuMonitor | 
         space,
         gpus.has_unified_memory,
         hides_gpus,
+        allows_sleep=settings.max_sleepers > 0,
     )
 
 

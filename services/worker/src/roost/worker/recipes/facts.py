@@ -31,6 +31,7 @@ class Machine:
     fixed_bytes: int = 0  # of `host_bytes`, held by other workers' pinned models
     has_spare_cards: bool = False  # the cluster has whole GPUs, or CPU workers, for all of this worker's models
     unified_bytes: int = 0  # with unified memory, all of the host's RAM
+    allows_sleep: bool = True
 
     @property
     def open_bytes(self) -> int:

@@ -6,7 +6,7 @@ from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.differences import describe, differences
 from roost.worker.core.cache.residency import Cause
-from roost.worker.engines.command.command_line import counts_free_memory, reserves_gpu_memory, reserves_ram
+from roost.worker.engines.command.command_line import counts_free_memory, reserves_gpu_memory, reserves_ram, wants_sleep
 from roost.worker.engines.command.cpu_memory import cpu_size
 from roost.worker.engines.command.families.parsers import TOOL_FLAG
 from roost.worker.engines.gguf.pooling import pooling_of
@@ -96,6 +96,8 @@ def settings_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelSpec:
     """Return the settings of a model's recipe that do not depend on its server's RAM."""
     is_on_cpu = facts.is_on_cpu or (lacks_gpu(entry, machine) and may_fall_back(entry))
     spec = replace(entry, gpus=0) if is_on_cpu else entry
+    if not machine.allows_sleep and wants_sleep(spec):
+        spec = replace(spec, options={**spec.options, "sleep": False})
     if facts.spare_tokens:
         spec = replace(spec, spare_tokens=facts.spare_tokens)
     if facts.model is not None or facts.findings != NO_FINDINGS:
