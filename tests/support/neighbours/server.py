@@ -105,6 +105,9 @@ class Server:
     def listens_on(self, _):
         return self.is_ready
 
+    def remove_if_orphaned(self, _folder):
+        pass
+
     def kill(self):
         self._end("was stopped")
 

@@ -5,6 +5,8 @@ import os
 import signal
 import subprocess
 import sys
+from itertools import pairwise
+from pathlib import Path
 
 import psutil
 import pytest
@@ -111,7 +113,10 @@ async def test_a_killed_worker_leaves_no_sleeper_and_no_file(tmp_path, server):
             await eventually(lambda: (tmp_path / "swapped").exists() or worker.poll() is not None)
             processes = psutil.Process(worker.pid).children(recursive=True)
             assert server.file()
+            sockets = [Path(value) for each in processes for flag, value in pairwise(each.cmdline()) if flag == "--uds"]
+            assert [socket.exists() for socket in sockets] == [True, True]
         finally:
             worker.kill()
     await eventually(lambda: not any(map(is_alive, processes)))
     assert not [path for path in (tmp_path / "files/sleep").rglob("*") if path.is_file()]
+    assert not any(socket.parent.exists() for socket in sockets)

@@ -57,7 +57,10 @@ class Launch:
         if self.is_confined:  # a server takes ORG/REPO for a folder if its working folder has one of that name
             folder = held.enter_context(tempfile.TemporaryDirectory(prefix="roost-server-", ignore_cleanup_errors=True))
         line = CommandLine((self.program, *arguments), self.stop_command, {}, "", "")
-        return ServerProcess(line, self.environment, self.stop_timeout_s, log, folder, launcher=launcher, descriptors=descriptors)
+        process = ServerProcess(line, self.environment, self.stop_timeout_s, log, folder, launcher=launcher, descriptors=descriptors)
+        if folder is not None:
+            process.remove_if_orphaned(Path(folder))
+        return process
 
 
 def launch_of(spec: ModelSpec, line: CommandLine, context: EngineContext) -> Launch:

@@ -62,9 +62,9 @@ class ServerProcess:
         self._stop_timeout_s = stop_timeout_s
         self._status = b""
         self._stdin: asyncio.WriteTransport | None = None
-        self._is_stopping = False
         self.ended: asyncio.Future[str] = self._loop.create_future()
         launch_request = marshal.dumps(([*launcher, *line.command], list(line.stop_command), dict(environment), stop_timeout_s))
+        self._unsent = len(launch_request).to_bytes(4) + launch_request  # until stdin is connected
         pipe = subprocess.PIPE
         # Popen uses vfork; see ChildProcess. The new session keeps Ctrl-C from the server, and is its process group.
         self._supervisor = subprocess.Popen(
@@ -77,22 +77,30 @@ class ServerProcess:
             cwd=folder,
             pass_fds=(*descriptors, *INHERITED_LOCKS),
         )
-        self._watcher = self._loop.create_task(
-            self._watch(len(launch_request).to_bytes(4) + launch_request), name=f"server {self._program}"
-        )
+        self._watcher = self._loop.create_task(self._watch(), name=f"server {self._program}")
 
     @property
     def pid(self) -> int:
         """The process id of the supervisor, the parent process that starts and stops the model server."""
         return self._supervisor.pid
 
-    async def _watch(self, launch_request: bytes) -> None:
+    def remove_if_orphaned(self, folder: Path) -> None:
+        """Have the supervisor remove a temporary folder if the worker dies, which then cannot."""
+        self._send(os.fsencode(folder.absolute()) + b"\0")
+
+    def _send(self, message: bytes) -> None:
+        if self._stdin is None:
+            self._unsent += message
+        elif not self._stdin.is_closing():
+            self._stdin.write(message)
+
+    async def _watch(self) -> None:
         """Send the supervisor the command to run, then copy the model server's output to `log` until all its processes exit."""
         supervisor, status, output = self._supervisor, OutputPipe(self._on_status), OutputPipe(lambda data: self.log.write(data))  # noqa: PLW0108
         await self._loop.connect_read_pipe(lambda: status, supervisor.stdout)
         reader, _ = await self._loop.connect_read_pipe(lambda: output, supervisor.stderr)
         self._stdin, _ = await self._loop.connect_write_pipe(asyncio.Protocol, supervisor.stdin)
-        self._stdin.write(launch_request + (b"." if self._is_stopping else b""))
+        self._stdin.write(self._unsent)
         await status.closed.wait()
         with suppress(OSError):  # in case the supervisor itself was killed; until it is reaped, the group id cannot be reused
             os.killpg(supervisor.pid, signal.SIGKILL)
@@ -124,9 +132,7 @@ class ServerProcess:
 
     async def stop(self) -> bool:
         """Stop the server and all its descendants. Return False if some could not be killed in time. Idempotent."""
-        if not self._is_stopping and self._stdin is not None and not self._stdin.is_closing():
-            self._stdin.write(b".")
-        self._is_stopping = True
+        self._send(b".")
         done, _ = await asyncio.wait({self._watcher}, timeout=2 * self._stop_timeout_s + KILL_MARGIN_S)
         return bool(done)
 

@@ -181,6 +181,7 @@ class ServerStarter:
         else:
             request.held.enter_context(spare.held)
             ready = ReadyServer(spare.process, (Speedup.SPARE,), spare.use_by(began_at))
+        _entrust_socket(ready.process, request.server)
         if connector:
             ready = replace(ready, speedups=(*ready.speedups, Speedup.LMCACHE))
         for_sleep = without(speedups, Speedup.SPARE, Speedup.LMCACHE)
@@ -234,6 +235,12 @@ class ServerStarter:
             await self.spares.drop()
         if self.cache is not None:
             await self.cache.close()
+
+
+def _entrust_socket(process: ServerProcess, server: Server) -> None:
+    """Have the folder of a server's socket removed even if the worker is killed."""
+    if server.socket_path:
+        process.remove_if_orphaned(Path(server.socket_path).parent)
 
 
 def _with_sleep_flags(spec: ModelSpec, arguments: Sequence[str], speedups: Sequence[Speedup]) -> tuple[str, ...]:

@@ -4,6 +4,7 @@ It runs as a script, with the standard library alone, so that it starts in milli
 
 1. It reads (command, stop command, environment, stop timeout) from stdin, and starts the server. The server's output goes to stderr.
 2. It waits for a byte on stdin (stop), the end of stdin (the worker has died), a signal, or the server's exit.
+   Meanwhile, stdin may name folders to remove if the worker dies: absolute paths that each end with NUL.
 3. It runs the stop command, sends SIGTERM, and sends SIGKILL after the timeout. It exits once no descendant is left.
 
 It writes "error ERRNO" to stdout if the server cannot be started, and "exit CODE" if the server ends by itself.
@@ -17,6 +18,7 @@ import select
 import signal
 import sys
 import time
+lazy import shutil
 
 ORPHAN_TIMEOUT_S = 2.0  # between SIGTERM and SIGKILL after the worker's death; a restarted worker needs the memory
 STOP_COMMAND_TIMEOUT_S = 30.0
@@ -85,6 +87,21 @@ def write(descriptor: int, line: str) -> None:
         os.write(descriptor, f"{line}\n".encode(errors="replace"))
 
 
+def read_message() -> bytes:
+    """Return the worker's next message: a folder's path, b"." to stop, or b"" if it has died."""
+    message = os.read(0, 1)
+    while message.startswith(b"/") and (byte := os.read(0, 1)) != b"\0":
+        if not byte:
+            return b""
+        message += byte
+    return message
+
+
+def remove_all(folders: list[bytes]) -> None:
+    for folder in folders:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
 def main() -> None:
     """Start the model server that stdin describes. Kill its process tree when the worker asks, the worker dies or the server exits."""
     if sys.platform == "linux":
@@ -101,6 +118,7 @@ def main() -> None:
     command, stop_command, environment, timeout_s = marshal.loads(launch_request)  # noqa: S302 - written by the worker
     os.environ["PATH"] = environment.get("PATH", os.defpath)  # where posix_spawnp looks
     codes: dict[int, int] = {}
+    folders: list[bytes] = []
     try:
         server = spawn(command, environment)
     except OSError as error:
@@ -108,7 +126,13 @@ def main() -> None:
         return
     while server not in codes:
         if 0 in select.select([0, signals], [], [])[0]:
-            timeout_s = timeout_s if os.read(0, 1) else min(timeout_s, ORPHAN_TIMEOUT_S)
+            message = read_message()
+            if message.startswith(b"/"):
+                folders.append(message)
+                continue
+            if not message:
+                timeout_s = min(timeout_s, ORPHAN_TIMEOUT_S)
+                remove_all(folders)  # now, since `stop` does not return outside Linux
             break
         if set(os.read(signals, 256)) != {signal.SIGCHLD}:
             break

@@ -150,6 +150,7 @@ class CacheServer:
         with ExitStack() as held:
             launcher = in_vllm_python("-c", _MAIN, json.dumps(dict(launch.environment)), sitecustomize.__file__, *arguments)
             process = launch.start((), output, held, launcher=launcher)
+            process.remove_if_orphaned(folder)
             try:
                 async with HttpClient(timeout_s=HEALTH_TIMEOUT_S, socket_path=root.socket_path) as client:
                     if why := await wait_ready(process, client, root, HEALTH, IMPORT_TIMEOUT_S):
