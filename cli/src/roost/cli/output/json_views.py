@@ -129,6 +129,7 @@ def model_json(snapshot: ModelSnapshot) -> dict[str, Json]:
         **({} if snapshot.model.group is None else {"group": list(snapshot.model.group.models)}),
         "ready_on": list(snapshot.ready_on),
         "loading_on": list(snapshot.loading_on),
+        "asleep_on": list(snapshot.asleep_on),
         "passed_over": [asdict(each) for each in snapshot.passed_over],
         **attributes(snapshot, "background_queued", "queued"),
     }

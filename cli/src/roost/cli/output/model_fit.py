@@ -34,7 +34,9 @@ def fit_lines(fits: Sequence[ModelFit], *, is_one_machine: bool = False) -> Iter
 
 def _shape(fit: ModelFit) -> str:
     state = "loaded with" if fit.is_loaded else "needs about the memory below for"
-    if fit.replicas > 1:
+    if fit.is_asleep:
+        state = "asleep; it wakes with"
+    elif fit.replicas > 1:
         state = f"{fit.replicas} replicas, the first with"
     slots = f"{fit.slots} {'slot' if fit.slots == 1 else 'slots'}"
     tokens = f"{fit.context_tokens:,} {'token' if fit.context_tokens == 1 else 'tokens'}"

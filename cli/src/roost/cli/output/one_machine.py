@@ -64,4 +64,6 @@ def _state_text(snapshot: ModelSnapshot) -> str:
         return f"fails: {printable(snapshot.passed_over[0].why)}"
     if snapshot.ready_on:
         return f"loaded, {snapshot.replicas} replicas" if snapshot.replicas > 1 else "loaded"
-    return "loading" if snapshot.loading_on else "-"
+    if snapshot.loading_on:
+        return "loading"
+    return "asleep" if snapshot.asleep_on else "-"

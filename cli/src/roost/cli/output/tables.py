@@ -249,16 +249,19 @@ def _waiting_line(label: str, counts: dict[str, int]) -> list[Text]:
 
 def models_table(models: Sequence[ModelSnapshot]) -> TextTable:
     """Build a table with one row per model. It lists the workers that have a model, and those on which it fails."""
+    asleep = ("ASLEEP ON",) if any(snapshot.asleep_on for snapshot in models) else ()
     fails = ("FAILS ON",) if any(snapshot.passed_over for snapshot in models) else ()
 
     def workers_of(snapshot: ModelSnapshot) -> list[str]:
         count = f" ({snapshot.replicas} replicas)" if snapshot.further_replicas else ""
         cells = [", ".join(snapshot.ready_on) + count, ", ".join(snapshot.loading_on)]
+        if asleep:
+            cells.append(", ".join(snapshot.asleep_on))
         if fails:
             cells.append("; ".join(map(backoff_text, snapshot.passed_over)))
         return cells
 
-    return model_list(models, ("READY ON", "LOADING ON", *fails), workers_of)
+    return model_list(models, ("READY ON", "LOADING ON", *asleep, *fails), workers_of)
 
 
 def listed_bytes(snapshot: ModelSnapshot) -> int:

@@ -14,7 +14,7 @@ from roost.cli.top.rows import GPU_COLUMNS, MODEL_COLUMNS, TopRow, worker_column
 from roost.cli.top.view_state import HELP, ViewState
 from roost.client.results import ClusterState
 
-_OPTIONAL_COLUMNS = ("HITS", "REQ/S", "OTHERS", "MEMORY", "LOADING", "SIZE", "BUDGET")
+_OPTIONAL_COLUMNS = ("HITS", "REQ/S", "OTHERS", "MEMORY", "ASLEEP", "LOADING", "SIZE", "BUDGET")
 
 _Lines = list[list[Segment]]
 

@@ -33,7 +33,7 @@ class TopRow(NamedTuple):
 
 
 WORKER_COLUMNS = ("WORKER", "STATE", "SLOTS", "QUEUE", "GPU", "MEMORY", "REQ/S", "HITS", "MODELS")
-MODEL_COLUMNS = ("MODEL", "READY", "LOADING", "RUNNING", "QUEUED", "SIZE", "FAILS")
+MODEL_COLUMNS = ("MODEL", "READY", "LOADING", "ASLEEP", "RUNNING", "QUEUED", "SIZE", "FAILS")
 GPU_COLUMNS = ("GPU", "UTIL", "USED", "BUDGET", "OTHERS", "MODELS")
 
 
@@ -166,7 +166,7 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot], *, is
     size_bytes = listed_bytes(snapshot)
     cells = (
         Cell(name, name),
-        *(Cell(str(count), count) for count in (snapshot.replicas, len(snapshot.loading_on), running, queued)),
+        *(Cell(str(count), count) for count in (snapshot.replicas, len(snapshot.loading_on), len(snapshot.asleep_on), running, queued)),
         Cell(size_text(size_bytes), size_bytes),
         Cell(str(len(snapshot.passed_over)), len(snapshot.passed_over)),
     )

@@ -1257,6 +1257,7 @@ class ModelFit(_message.Message):
     LACKS_TOOLS_FIELD_NUMBER: _builtins.int
     HAS_TOOLS_FIELD_NUMBER: _builtins.int
     MAX_CACHE_TOKENS_FIELD_NUMBER: _builtins.int
+    IS_ASLEEP_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
     """The worker's node_id. Empty in a WorkerAnswer."""
     context_tokens: _builtins.int
@@ -1297,6 +1298,8 @@ class ModelFit(_message.Message):
     """True: the model's chat template or its server's parser has tools. If neither field is true, that is unknown."""
     max_cache_tokens: _builtins.int
     """The size to which a llama.cpp server's shared KV cache may grow, if memory allows. 0: it has none."""
+    is_asleep: _builtins.bool
+    """True: it has this plan, as is_loaded says, but all its replicas sleep. The sizes are those after a wake."""
     @_builtins.property
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceMemory]:
         """The GPUs first, and RAM last. Empty: see `problem`, or the model runs in a remote server."""
@@ -1325,10 +1328,11 @@ class ModelFit(_message.Message):
         lacks_tools: _builtins.bool = ...,
         has_tools: _builtins.bool = ...,
         max_cache_tokens: _builtins.int = ...,
+        is_asleep: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "device", b"device", "devices", b"devices", "gpu_layers", b"gpu_layers", "gpu_problem", b"gpu_problem", "has_mtp_head", b"has_mtp_head", "has_tools", b"has_tools", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "lacks_tools", b"lacks_tools", "layers", b"layers", "max_cache_tokens", b"max_cache_tokens", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "replicas", b"replicas", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "device", b"device", "devices", b"devices", "gpu_layers", b"gpu_layers", "gpu_problem", b"gpu_problem", "has_mtp_head", b"has_mtp_head", "has_tools", b"has_tools", "host_expert_bytes", b"host_expert_bytes", "is_asleep", b"is_asleep", "is_loaded", b"is_loaded", "lacks_tools", b"lacks_tools", "layers", b"layers", "max_cache_tokens", b"max_cache_tokens", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "replicas", b"replicas", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

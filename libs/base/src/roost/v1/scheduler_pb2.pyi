@@ -415,6 +415,7 @@ class ModelView(_message.Message):
     BACKGROUND_QUEUED_FIELD_NUMBER: _builtins.int
     QUEUED_FIELD_NUMBER: _builtins.int
     FURTHER_REPLICAS_FIELD_NUMBER: _builtins.int
+    ASLEEP_ON_FIELD_NUMBER: _builtins.int
     background_queued: _builtins.int
     """Background requests that wait for it in the scheduler that responded."""
     queued: _builtins.int
@@ -437,6 +438,10 @@ class ModelView(_message.Message):
     def passed_over(self) -> _containers.RepeatedCompositeFieldContainer[Global___PassedOverWorker]:
         """Workers that are in backoff for this model after failures, ordered by name."""
 
+    @_builtins.property
+    def asleep_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """node_ids of live workers where its first replica sleeps, ordered."""
+
     def __init__(
         self,
         *,
@@ -447,10 +452,11 @@ class ModelView(_message.Message):
         background_queued: _builtins.int = ...,
         queued: _builtins.int = ...,
         further_replicas: _builtins.int = ...,
+        asleep_on: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background_queued", b"background_queued", "further_replicas", b"further_replicas", "loading_on", b"loading_on", "model", b"model", "passed_over", b"passed_over", "queued", b"queued", "ready_on", b"ready_on"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asleep_on", b"asleep_on", "background_queued", b"background_queued", "further_replicas", b"further_replicas", "loading_on", b"loading_on", "model", b"model", "passed_over", b"passed_over", "queued", b"queued", "ready_on", b"ready_on"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -82,7 +82,14 @@ def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
     )
     passed_over = tuple(map(skipped_worker_from_wire, wire.passed_over))
     return ModelSnapshot(
-        model, tuple(wire.ready_on), tuple(wire.loading_on), passed_over, wire.background_queued, wire.queued, wire.further_replicas
+        model,
+        tuple(wire.ready_on),
+        tuple(wire.loading_on),
+        passed_over,
+        wire.background_queued,
+        wire.queued,
+        wire.further_replicas,
+        asleep_on=tuple(wire.asleep_on),
     )
 
 

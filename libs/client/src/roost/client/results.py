@@ -132,6 +132,7 @@ class ModelSnapshot:
     background_queued: int = 0  # background requests that wait for it in the scheduler
     queued: int = 0  # the other requests that wait there
     further_replicas: int = 0  # that are ready, beyond one on each worker of `ready_on`
+    asleep_on: tuple[str, ...] = ()
 
     @property
     def replicas(self) -> int:

@@ -114,6 +114,7 @@ def _model_view_to_wire(model: CatalogueModel, residency_of_model: ResidentModel
         ready_on=residency_of_model.ready_on,
         further_replicas=residency_of_model.further_replicas,
         loading_on=residency_of_model.loading_on,
+        asleep_on=sorted(state.view.storage.asleep.of(model.base if model.is_variant else model.name)),
         passed_over=[skipped_worker_to_wire(each, state.now) for each in state.placer.failures.failing_workers(model.name)],
         background_queued=state.background_queued.get(model.name, 0),
         queued=state.placer.demand.queued_by_model.get(model.name, 0),

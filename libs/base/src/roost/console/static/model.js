@@ -110,7 +110,8 @@ const drawEvents = section(
 
 function fitParts(fit) {
   const layers = fit.gpu_layers ? `, ${fit.gpu_layers} of ${fit.layers} layers on GPUs` : "";
-  const plan = `${fit.is_loaded ? "Loaded" : "Would load"} with ${fit.slots} × ${fit.context_tokens ? count(fit.context_tokens) : "?"} tokens of context${layers}.`;
+  const state = fit.is_loaded ? "Loaded" : "Would load";
+  const plan = `${fit.is_asleep ? "Asleep; it wakes" : state} with ${fit.slots} × ${fit.context_tokens ? count(fit.context_tokens) : "?"} tokens of context${layers}.`;
   const problem = fit.refusal || fit.problem;
   const devices = fit.devices.map((device, index) => {
     const parts = Object.entries(PARTS).map(([field, name], rank) => [`colour-${rank}`, Number(device[field]), name]);

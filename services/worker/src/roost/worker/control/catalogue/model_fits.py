@@ -152,8 +152,13 @@ class ModelFits:
             return admin_pb2.ModelFit(
                 is_loaded=fit.is_loaded, refusal=fit.refusal, problem=f"its memory cannot be worked out: {message_of(error)}"
             )
+        fit.is_asleep = self._is_asleep(name)
         self._add_device(fit, name)
         return fit
+
+    def _is_asleep(self, name: str) -> bool:
+        replicas = [self._cache.get(replica) for replica in self._recipes.running_replicas(name)]
+        return bool(replicas) and all(each is not None and each.stage is Stage.ASLEEP for each in replicas)
 
     def _counted(self, name: str) -> Holding | None:
         """Return the memory that the worker counts for the replica that `running_of` describes, once it is ready."""

@@ -10,7 +10,7 @@ from roost.cluster.models.gpu_flags import parallel_flags_of
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import format_size
-from roost.worker.engines.command.command_line import preset_of, preset_parts, revision_of
+from roost.worker.engines.command.command_line import can_use_plugin, preset_of, preset_parts, revision_of
 from roost.worker.engines.command.families.parsers import REASONING_FLAG, TOOL_FLAG
 from roost.worker.engines.server_flags import has_flag, stated_fraction
 from roost.worker.recipes.recipe import ModelRecipe
@@ -41,6 +41,8 @@ def command_parts(recipe: ModelRecipe, *, has_spare_cards: bool) -> Iterator[tup
             yield " ".join([values.get(word, word) for word in words.split()]), origins.get(purpose, "the preset")
     if spec.server_args:
         yield shlex.join(_public_args(spec)), "`args`, which override the above"
+    if can_use_plugin(placed):
+        yield preset_of(spec).plugin_args, "the preset, to keep its weights in a file while it sleeps"
 
 
 def _origins(recipe: ModelRecipe, gpus: int, why_whole: str) -> dict[str, str]:
@@ -58,7 +60,7 @@ def _origins(recipe: ModelRecipe, gpus: int, why_whole: str) -> dict[str, str]:
         "context": "`limits.context_tokens`",
         "gpus": f"{count}; {_memory_origin(recipe, 'whole GPUs', why_whole)}",
         "tools": f"its family, {model.model_type}" if model else "",
-        "sleep": "`options.sleep`" if "sleep" in spec.options else "the preset",
+        "sleep": "`options.sleep`" if "sleep" in recipe.entry.options else "the preset",
         "adapters": "its adapters",
     }
 
