@@ -10,7 +10,7 @@ Without per-process figures, what its GPU gains while it works is its own, up to
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -171,7 +171,7 @@ class GpuMonitor:
             self._notify()
             return False
         roots = [usage.pid for usage in self._usages if usage.pid] if any(seen.by_pid for seen in samples) else []
-        families = await asyncio.to_thread(lambda: {pid: _family(pid) for pid in roots}) if roots else {}
+        families = await asyncio.to_thread(_families, roots) if roots else {}
         self._set_problem(next((seen.problem for seen in samples if seen.problem), ""))
         self.samples = [replace(old, utilization=None) if new.problem else new for old, new in zip(self.samples, samples, strict=True)]
         steady = {gpu for gpu, count in enumerate(changes) if count == self._changes[gpu] and not self._changing[gpu]}
@@ -382,7 +382,13 @@ def _others_change(samples: Sequence[GpuSample], pids: Sequence[int]) -> int:
     return max(max(listed) - min(listed), abs(last - first))
 
 
-def _family(pid: int) -> list[int]:
-    with suppress(psutil.Error):
-        return [pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))]
-    return []
+def _families(roots: list[int]) -> dict[int, list[int]]:
+    """Return the ids of each process and its descendants. The machine's processes are listed once, however many servers there are."""
+    children: dict[int, list[int]] = {}
+    for process in psutil.process_iter(["ppid"]):
+        children.setdefault(process.info["ppid"], []).append(process.pid)
+    families = {root: [root] for root in roots}
+    for family in families.values():
+        for pid in family:
+            family.extend(children.pop(pid, ()))
+    return families

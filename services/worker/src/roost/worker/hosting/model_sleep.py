@@ -32,6 +32,7 @@ from roost.worker.timeouts import scaled_timeout
 PROCESS_BYTES: Final = 4 * 10**9  # the RAM of a vLLM server whose processes cannot be measured
 PINNED_FACTOR: Final = 1.44  # page-locked buffers are rounded up: 22 GiB for 16.4 GB of weights in vllm-project/vllm#48337
 MEASURE_S: Final = 5.0
+MAX_PAUSE_FACTOR: Final = 12
 MIN_CHANGE: Final = 0.02  # of a measurement; a smaller change is not worth a report
 # A step is overdue after MIN_STEP_S, plus the time of its bytes at these rates. vLLM pins its RAM at about 1.7 GB/s.
 MIN_STEP_S: Final = 20.0
@@ -208,9 +209,11 @@ class ModelSleep:
         return why is None
 
     async def _follow_sleeper(self) -> None:
-        residency = self._residency
+        """Measure the sleeper less and less often. It hardly changes, a measurement walks GBs of pages, and there may be a hundred."""
+        residency, pause_s = self._residency, MEASURE_S
         while True:
-            await asyncio.sleep(MEASURE_S)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, MAX_PAUSE_FACTOR * MEASURE_S)
             use = self._with_file_in_ram(await self._server.sleep_use())
             gpu_bytes = 0 if residency.is_parked else self._host.gpus.listed_residue(residency)
             held = residency.footprint

@@ -71,6 +71,7 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
         self._has_served = asyncio.Event()
         self._why_lost = ""
         self._has_ended = False
+        self._is_in_tree = False
         self._is_asleep = False  # from the sleep call until the wake call has returned
         self._sampled_bytes = 0  # the RAM of its processes at the last sample
         self._asleep_bytes: dict[SwapStep, int] = {}  # and after its first sleep of each kind
@@ -167,7 +168,9 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
 
     async def _is_measurable(self) -> bool:
         """Return whether the model server runs in the worker's process tree, where its memory can be measured. False for a container."""
-        return not self._spec.stop_command and await asyncio.to_thread(self._process.listens_on, self._server.address)
+        if not (self._is_in_tree or self._spec.stop_command):
+            self._is_in_tree = await asyncio.to_thread(self._process.listens_on, self._server.address)
+        return self._is_in_tree
 
     async def diagnose(self, error: RoostError | None) -> None:
         """Raise an error that marks the model as crashed, if its server has exited, is lost or can no longer compute."""
@@ -199,7 +202,9 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
 
     async def _measure(self) -> None:
         """Report the server's memory every MEASURE_S, and at once after its first response: some servers load their weights only then."""
-        is_descendant = not self._is_asleep and await self._is_measurable()  # a sleeping server's weights are not its size when awake
+        if self._is_asleep:  # it owes no output, and `sleep_use` measures it
+            return
+        is_descendant = await self._is_measurable()
         while True:
             has_served = self._has_served.is_set()
             use = await asyncio.to_thread(self._process.measure)
