@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from roost.cluster.models.tiers import StorageTier, StoredModel, WeightsPlace
-from roost.cluster.replica import ModelOrReplica
+from roost.cluster.replica import ModelOrReplica, as_replica
 
 # In display order. In a worker's stored models, only adapters are READY. The moment of going to sleep is not shown.
 TIER_LABELS: Final = {
@@ -36,7 +36,7 @@ class TierUse(NamedTuple):
 def tier_uses(stored: Mapping[ModelOrReplica, StoredModel]) -> tuple[TierUse, ...]:
     """Group a worker's models by where their weights are (such as on disk or in sleep mode), in display order. Omits empty groups."""
     grouped: dict[StorageTier, dict[ModelOrReplica, StoredModel]] = {}
-    for name in sorted(stored):
+    for name in sorted(stored, key=as_replica):
         grouped.setdefault(stored[name].tier, {})[name] = stored[name]
     return tuple(TierUse(tier, grouped[tier]) for tier in TIER_LABELS if tier in grouped)
 
