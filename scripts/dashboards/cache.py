@@ -155,10 +155,7 @@ SLEEPERS: Final = Row(
             "Sleepers by where their weights are",
             "Weights on disk wake slowly, and more RAM would keep them in the page cache. A parked sleeper holds no GPU memory.",
             "short",
-            (
-                Query(total("roost_sleepers", "weights", where='parked="false"'), "{{weights}}"),
-                Query(total("roost_sleepers", "weights", where='parked="true"'), "{{weights}}, parked"),
-            ),
+            (Query(total("roost_sleepers", "weights", "parked"), "{{weights}}, parked: {{parked}}"),),
             is_stacked=True,
             width=12,
         ),
