@@ -10,7 +10,7 @@ from roost.cluster.models.auto_size import AutoSize
 from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, RESPONSES, HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events, write_event
 from roost.worker.context.cut_responses import HeldEnding
-from roost.worker.context.request_fit import Ending, RequestFit
+from roost.worker.context.request_fit import RequestFit, ResponseEnd
 from roost.worker.core.memory.growth import paged_need
 from roost.worker.engines.interface import Resume
 from roost.worker.engines.upstream.request_body import UpstreamBody
@@ -28,15 +28,15 @@ def request(route=CHAT, *, can_continue=True, is_deterministic=False, **fields):
 @pytest.mark.parametrize(
     ("fields", "ending", "cache_tokens", "cut_tokens"),
     [
-        ({"max_tokens": 60_000}, Ending(10_000, 30_000), CACHE, CACHE),
-        ({}, Ending(10_000, 29_500), CACHE, 39_500),
-        ({"max_tokens": 30_000}, Ending(10_000, 30_000), CACHE, 0),
-        ({"max_tokens": 60_000}, Ending(10_000, 2048), CACHE, 0),
-        ({"max_tokens": 95_000}, Ending(10_000, 89_999), CONTEXT, 0),
-        ({"max_tokens": 20_000, "n": 4}, Ending(10_000, 80_000, 4), CACHE, 0),
-        ({"max_tokens": 35_000, "n": 4}, Ending(10_000, 60_000, 1), CACHE, CACHE),
-        ({"max_tokens": 16, "prompt": ["a", "b"]}, Ending(70_000, 32, 2), CACHE, 0),
-        ({"max_tokens": 35_000, "prompt": ["a", "b"]}, Ending(11_000, 30_100, 1), CACHE, CACHE),
+        ({"max_tokens": 60_000}, ResponseEnd(10_000, 30_000), CACHE, CACHE),
+        ({}, ResponseEnd(10_000, 29_500), CACHE, 39_500),
+        ({"max_tokens": 30_000}, ResponseEnd(10_000, 30_000), CACHE, 0),
+        ({"max_tokens": 60_000}, ResponseEnd(10_000, 2048), CACHE, 0),
+        ({"max_tokens": 95_000}, ResponseEnd(10_000, 89_999), CONTEXT, 0),
+        ({"max_tokens": 20_000, "n": 4}, ResponseEnd(10_000, 80_000, 4), CACHE, 0),
+        ({"max_tokens": 35_000, "n": 4}, ResponseEnd(10_000, 60_000, 1), CACHE, CACHE),
+        ({"max_tokens": 16, "prompt": ["a", "b"]}, ResponseEnd(70_000, 32, 2), CACHE, 0),
+        ({"max_tokens": 35_000, "prompt": ["a", "b"]}, ResponseEnd(11_000, 30_100, 1), CACHE, CACHE),
     ],
     ids=["cache", "no limit", "own limit", "server's limit", "context", "choices", "cut choice", "batch", "cut batch"],
 )
@@ -48,7 +48,7 @@ def test_a_lowered_limit_cuts_too_and_the_next_attempt_has_the_whole_one():
     body = request(max_tokens=80_000)
     fit = RequestFit(body, 0)
     assert fit.gives_up_wish(SPEC, "This model's maximum context length is 20000 tokens. However, you requested 80000 output tokens")
-    ending = Ending(100, body.max_tokens)
+    ending = ResponseEnd(100, body.max_tokens)
     assert fit.cut_tokens(SIZE, CACHE, ending) == 20_100
     need = fit.need_after_cut(SIZE, ending, 20_100, 0)
     assert 20_100 < need.required < 25_000

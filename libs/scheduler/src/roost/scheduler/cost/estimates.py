@@ -20,7 +20,7 @@ from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, ReportDelta
 from roost.scheduler.cost.demand import Demand, DemandSnapshot
 from roost.scheduler.cost.grown_sizes import as_large_as_replicas
-from roost.scheduler.cost.load_times import LoadTimes, catalogue_entry
+from roost.scheduler.cost.load_times import LoadEstimates, catalogue_entry
 from roost.scheduler.cost.memory import HeldMemory
 from roost.scheduler.cost.service_times import ServiceTimes
 from roost.scheduler.cost.workloads import Workloads
@@ -76,7 +76,7 @@ class WaitEstimator:
         self.demand = Demand(tuning.demand_window_s, tuning=tuning)
         self.services = ServiceTimes(tuning)
         self.workloads = Workloads(tuning, self.runs_locally)
-        self.loads = LoadTimes(view, ready_on, self.size_bytes, tuning)
+        self.loads = LoadEstimates(view, ready_on, self.size_bytes, tuning)
 
     def runs_locally(self, model: str) -> bool:
         """Return whether a model computes on its worker's own hardware, unlike an external server's or a simulated one."""

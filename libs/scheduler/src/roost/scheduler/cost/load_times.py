@@ -20,7 +20,7 @@ _DISK = StorageTier.DISK  # cached: enum member lookup is slow
 _NO_TIMING = ModelTiming()
 
 
-class LoadTimes:
+class LoadEstimates:
     """Estimates load times from what workers have measured, or else from a model's entry.
 
     `ready_on(model)` returns the model's loaded replicas. If there are any, other workers can copy its files from there.

@@ -35,7 +35,7 @@ STEP_AFTER_CUT: Final = 2048  # the further output that a response which has fil
 MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers repeat the prompt
 
 
-class Ending(NamedTuple):
+class ResponseEnd(NamedTuple):
     """A server's token counts for a response, and how many of its choices have ended at a limit."""
 
     prompt_tokens: int
@@ -187,7 +187,7 @@ class RequestFit:
         del self._demand
         return True
 
-    def cut_tokens(self, size: AutoSize, cache_tokens: int, ending: Ending) -> int:
+    def cut_tokens(self, size: AutoSize, cache_tokens: int, ending: ResponseEnd) -> int:
         """Return the tokens at which vLLM or SGLang has cut a response, or 0 if no larger cache would have let it go on.
 
         The cause is either its cache of `cache_tokens`, or an output limit that was lowered for that cache.
@@ -205,7 +205,7 @@ class RequestFit:
         is_for_cache = tokens >= min(FILLED_SHARE * cache_tokens, lowered_end)  # and not for a default limit of the server
         return tokens if is_early and is_for_cache and tokens < size.context_limit - CONTEXT_SLACK else 0
 
-    def may_be_endless(self, size: AutoSize, ending: Ending) -> bool:
+    def may_be_endless(self, size: AutoSize, ending: ResponseEnd) -> bool:
         """Return whether a response without a limit has had what any response is sure of. It then ends rather than evict a model in use."""
         return not self._stated_limit and ending.output_tokens >= size.response_tokens * self._prompt.choices
 
@@ -215,7 +215,7 @@ class RequestFit:
         likely = min(prompt_tokens + stated_limit if stated_limit else 2 * cut_tokens, size.context_limit)
         return CacheNeed(min(cut_tokens + STEP_AFTER_CUT, likely), likely, is_earned=not stated_limit)
 
-    def need_after_cut(self, size: AutoSize, ending: Ending, cut_tokens: int, kept_tokens: int) -> CacheNeed:
+    def need_after_cut(self, size: AutoSize, ending: ResponseEnd, cut_tokens: int, kept_tokens: int) -> CacheNeed:
         """Give a response its whole limit back, and return its need. Its next attempt has `kept_tokens` of the output in its prompt."""
         prompt, stated_limit = self._prompt, self._stated_limit
         prompt_tokens = 0 if prompt.is_batch else ending.prompt_tokens

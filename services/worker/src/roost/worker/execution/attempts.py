@@ -25,7 +25,7 @@ from roost.infra.telemetry.logs import get_logger
 from roost.relay.routes import HttpChunk, Task
 from roost.worker.context.cut_responses import HeldEnding
 from roost.worker.context.overflow import is_cache_full
-from roost.worker.context.request_fit import Ending, error_for_client, message_of_response, response_for_client
+from roost.worker.context.request_fit import ResponseEnd, error_for_client, message_of_response, response_for_client
 from roost.worker.core.jobs import Job
 from roost.worker.core.memory.options import CacheNeed
 from roost.worker.driver import EffectDriver
@@ -238,7 +238,7 @@ class RequestAttempts:
         Raises ResponseCut if it cannot go on, and InvalidField if this worker has no memory for it.
         """
         job, progress, residency = run.job, run.progress, run.job.lease.residency
-        counts, cut_tokens = Ending(progress.prompt_tokens, progress.completion_tokens, ending.choices_at_limit), 0
+        counts, cut_tokens = ResponseEnd(progress.prompt_tokens, progress.completion_tokens, ending.choices_at_limit), 0
         size = self._readiness.size_of(job) if counts.choices_at_limit and residency.can_grow else None
         if size is not None:
             cut_tokens = run.fit.cut_tokens(size, residency.request_tokens, counts)

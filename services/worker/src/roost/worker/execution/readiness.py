@@ -10,7 +10,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.models.auto_size import AutoSize
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.context.overflow import exceeded_context
-from roost.worker.context.request_fit import FILLED_SHARE, STEP_AFTER_CUT, Ending
+from roost.worker.context.request_fit import FILLED_SHARE, STEP_AFTER_CUT, ResponseEnd
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.jobs import Job
 from roost.worker.core.memory.options import CacheNeed
@@ -130,7 +130,7 @@ class ReplicaReadiness:
         run.fit.lacks_memory = not self._core.growth.grow(run.job, need, context_tokens, self._clock())
         return not run.fit.lacks_memory
 
-    def ends_at_cut(self, run: AdmittedRequest, size: AutoSize, ending: Ending, cut_tokens: int) -> bool:
+    def ends_at_cut(self, run: AdmittedRequest, size: AutoSize, ending: ResponseEnd, cut_tokens: int) -> bool:
         """Return whether a response may be endless, and only a model in use has the memory for more of it."""
         if not run.fit.may_be_endless(size, ending):
             return False
