@@ -78,7 +78,7 @@ def test_no_development_route_is_forwarded(method, path):
         ("sglang", "--enable-memory-saver", "ModuleNotFoundError: No module named torch_memory_saver", False),
     ],
 )
-async def test_a_start_that_a_sleep_flag_breaks_does_without_it_and_fails_only_once(tmp_path, monkeypatch, preset, flag, error, can_sleep):
+async def test_a_start_that_a_sleep_flag_breaks_does_without_it_and_stops_trying_it(tmp_path, monkeypatch, preset, flag, error, can_sleep):
     StandInGpus(tmp_path / "gpus", [100 * MB], llama_cpp=False).install(monkeypatch)
     program, failures = tmp_path / "program", tmp_path / "failures"
     refusal = f'case "$*" in *{flag}*) echo "{error}" | tee -a "{failures}"; exit 1;; esac'
@@ -86,12 +86,12 @@ async def test_a_start_that_a_sleep_flag_breaks_does_without_it_and_fails_only_o
     program.chmod(0o755)
     engine = CommandEngine(EngineContext(files=ModelStore(Catalogue(), tmp_path), sleep_folder=tmp_path / "files"))
     try:
-        for _ in range(2):
+        for _ in range(3):
             model = await engine.load(spec_of(f'options.program = "{program}"', preset))
             assert flag not in json.loads(await text_of(forward(model)))["argv"]
             assert (model.can_sleep, model.can_write_weights) == (can_sleep, False)
             await model.close()
-        assert len(failures.read_text().splitlines()) == 1
+        assert len(failures.read_text().splitlines()) == (2 if error == "Segmentation fault" else 1)  # that one may be chance
 
         broken = spec_of(f'options.program = "{program}"\nargs = ["exit"]', preset)
         with pytest.raises(ModelLoadFailed):

@@ -215,7 +215,8 @@ async def test_replaced_weights_restart_the_replicas_in_turn_and_no_caller_waits
     weights.write_text("old")
     gate.touch()
     args = json.dumps([f"gate={gate}", f"fail_once={tmp_path / 'failure'}"])
-    async with gpu_worker(tmp_path, preset("m", tmp_path, "vllm", f'size = "20MB"\nargs = {args}', f"path:{weights}")) as running:
+    more = f'size = "20MB"\nargs = {args}\noptions.sleep = false'  # or a start without sleep would follow the one failure
+    async with gpu_worker(tmp_path, preset("m", tmp_path, "vllm", more, f"path:{weights}")) as running:
         old = await load_both(running)
         serving = set()
         running.runtime.subscribe(lambda: serving.add(len(running.runtime.core.cache.serving("m"))))

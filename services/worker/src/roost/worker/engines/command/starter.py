@@ -86,10 +86,12 @@ class ServerStarter:
         self.cache = CacheServers(context.lmcache_bytes) if context.lmcache_bytes else None
         self._context = context
         self._lacks: dict[str, tuple[object, set[Speedup]]] = {}  # what each model must do without, while it has these settings
+        self._sleep_in_doubt: set[str] = set()  # models whose last start worked only without sleep, for no stated reason
         self._logged: dict[str, str] = {}  # why each model cannot use LMCache
 
     def forget_failures(self) -> None:
         self._lacks.clear()
+        self._sleep_in_doubt.clear()
         if self.spares is not None:
             self.spares.forget_failures()
         if self.cache is not None:
@@ -108,6 +110,17 @@ class ServerStarter:
             Speedup.SLEEP: sleeps(spec) and not spec.command,  # an entry's own command has the flags itself
         }
         return without([speedup for speedup in Speedup if offered[speedup]], *self._lacked_by(spec))
+
+    def _blame(self, spec: ModelSpec, suspect: SpeedupSuspect, why: str) -> None:
+        """Act on a start that has failed with a speedup, and succeeded without it.
+
+        That may be chance, as when the hub was down. Every swap would then cost a start, so sleep gets a second trial.
+        """
+        if suspect.speedup is Speedup.SLEEP and not suspect.is_named and spec.name not in self._sleep_in_doubt:
+            self._sleep_in_doubt.add(spec.name)
+            log.warning("server_starts_without", model=spec.name, without=suspect.speedup.value, why=why, until="its next start")
+        else:
+            self._disable(spec, suspect.speedup, why)
 
     def _disable(self, spec: ModelSpec, speedup: Speedup, why: str) -> None:
         """Start the model without `speedup` from now on."""
@@ -134,8 +147,10 @@ class ServerStarter:
             clock = _AttemptClock(partial(self._context.on_download, spec))
             ready, why = await self._attempt(request, speedups, clock)
             if not why:
+                if Speedup.SLEEP in ready.speedups:
+                    self._sleep_in_doubt.discard(spec.name)
                 for each, cause in blamed:
-                    self._disable(spec, each.speedup, cause)
+                    self._blame(spec, each, cause)
                 return ready
             if self.cache is not None and Speedup.LMCACHE in ready.speedups and await self.cache.move_if_refused(spec.name):
                 log.info("server_start_retried", model=spec.name, why="its block size needs another LMCache server")
