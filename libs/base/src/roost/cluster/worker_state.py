@@ -57,7 +57,7 @@ class CacheResult(enum.Enum):
     HIT = "hit"
     COLD_START = "cold_start"
     JOIN = "join"
-    REFUSED = "refused"  # rejected before the cache lookup
+    REFUSED = "refused"  # rejected before the cache lookup, or sent back while it waited
 
     __hash__ = object.__hash__  # as above
 

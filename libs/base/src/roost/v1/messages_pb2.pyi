@@ -82,7 +82,7 @@ class _CacheResultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CacheResu
     CACHE_RESULT_JOIN: _CacheResult.ValueType  # 3
     """The model was already being loaded and this request waited with others."""
     CACHE_RESULT_REFUSED: _CacheResult.ValueType  # 4
-    """The worker rejected the request before the lookup: queue full, draining, or invalid request."""
+    """The worker rejected the request (queue full, draining, or invalid), or sent it back while it waited. That replaces an earlier result."""
 
 class CacheResult(_CacheResult, metaclass=_CacheResultEnumTypeWrapper):
     """The result of a request's lookup in the worker's model cache."""
@@ -96,7 +96,7 @@ CACHE_RESULT_COLD_START: CacheResult.ValueType  # 2
 CACHE_RESULT_JOIN: CacheResult.ValueType  # 3
 """The model was already being loaded and this request waited with others."""
 CACHE_RESULT_REFUSED: CacheResult.ValueType  # 4
-"""The worker rejected the request before the lookup: queue full, draining, or invalid request."""
+"""The worker rejected the request (queue full, draining, or invalid), or sent it back while it waited. That replaces an earlier result."""
 Global___CacheResult: _TypeAlias = CacheResult  # noqa: Y015
 
 class _StoredTier:

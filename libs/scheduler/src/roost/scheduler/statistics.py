@@ -1,7 +1,7 @@
 """Count routed requests as model cache hits, cold starts, or joins (requests that wait for a load already in progress).
 
 Each request is counted at once by its predicted result, and corrected when the worker reports the real one. A request that the worker
-rejects is uncounted. Invariant: `hits + cold_starts + joins == total_requests`.
+rejects or sends back is uncounted. Invariant: `hits + cold_starts + joins == total_requests`.
 
 A sidecar does not see the results of all its decisions, so it copies its local worker's counters instead.
 """
@@ -17,8 +17,10 @@ _SERVE = Action.SERVE
 _HIT = CacheResult.HIT
 _COLD_START = CacheResult.COLD_START
 _JOIN = CacheResult.JOIN
-_SETTLED, _AS_HIT, _AS_COLD_START, _AS_JOIN = 0, 1, 2, 3  # values in the ring
+_UNCOUNTED, _AS_HIT, _AS_COLD_START, _AS_JOIN = 0, 1, 2, 3  # values in the ring
+_REPORTED = 4  # added to the value once the worker has reported the result
 _RESULT_OF = {_AS_HIT: _HIT, _AS_COLD_START: _COLD_START, _AS_JOIN: _JOIN}
+_VALUE_OF = {result: value for value, result in _RESULT_OF.items()}
 
 
 class PlacementStatistics:
@@ -63,7 +65,7 @@ class PlacementStatistics:
     def recount_as_join(self, decision_id: str) -> None:
         """Stop counting a request as a cache hit, because it waited in the scheduler's queue while its model was loading."""
         index = self._ring_index(decision_id)
-        if self._pop_provisional(index) is not None:
+        if index >= 0 and self._provisional[index] in _RESULT_OF:
             self._count(_HIT, -1)
             self.joins += 1
             self._provisional[index] = _AS_JOIN
@@ -73,13 +75,20 @@ class PlacementStatistics:
 
         Duplicate reports and other schedulers' requests are ignored.
         """
-        expected = self._pop_provisional(self._ring_index(outcome.decision_id))
-        if expected is not None and expected is not outcome.cache_result:
-            self._count(expected, -1)
-            if outcome.cache_result is CacheResult.REFUSED:
-                self.total_requests -= 1
-            else:
-                self._count(outcome.cache_result, 1)
+        index, result = self._ring_index(outcome.decision_id), outcome.cache_result
+        value = _UNCOUNTED if index < 0 else self._provisional[index]
+        if value == _UNCOUNTED:
+            return
+        counted = _RESULT_OF[value % _REPORTED]
+        if result is CacheResult.REFUSED:
+            self._count(counted, -1)
+            self.total_requests -= 1
+            self._provisional[index] = _UNCOUNTED
+        elif value < _REPORTED:
+            self._provisional[index] = _REPORTED + _VALUE_OF[result]
+            if result is not counted:
+                self._count(counted, -1)
+                self._count(result, 1)
 
     def set_counters(self, counters: CacheCounters) -> None:
         """Copy the model cache counters (hits, cold starts) of a sidecar's local worker into the sidecar's own statistics.
@@ -101,16 +110,6 @@ class PlacementStatistics:
             return -1
         number = int(digits)
         return number % self._recent_decisions if self._provisional and 0 <= self._last - number < self._recent_decisions else -1
-
-    def _pop_provisional(self, index: int) -> CacheResult | None:
-        """Remove and return a request's predicted result, such as a cache hit, so that the statistics can count the real one instead.
-
-        `index` is the request's position in the ring buffer of predictions. Return None if the prediction is already gone.
-        """
-        if index < 0:
-            return None
-        expected, self._provisional[index] = self._provisional[index], _SETTLED
-        return _RESULT_OF.get(expected)
 
     def _count(self, result: CacheResult, by: int) -> None:
         if result is _HIT:

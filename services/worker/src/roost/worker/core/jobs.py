@@ -84,6 +84,7 @@ class Job:
     can_reroute: bool = False
     can_reroute_urgently: bool = False  # also without `can_reroute`; the driver sets it
     is_counted: bool = False  # as a model cache hit or miss
+    decision_id: str = ""  # of the scheduler's decision that sent it here
     deadline: JobDeadline | None = None
     adapter: str = ""
     tenant: Tenant | None = None

@@ -83,7 +83,7 @@ class CoreOutbox:
             self._outcomes.record_lookup(job.cache_result)
 
     def record_rejection(self, decision_id: str) -> None:
-        """Queue a notice to each scheduler that a request was rejected on arrival."""
+        """Queue a notice to each scheduler that a request was rejected on arrival, or sent back."""
         self.record_outcome(decision_id, CacheResult.REFUSED)
         self.has_changes = True
 

@@ -333,6 +333,8 @@ class WorkerCore:
         waiting = [job for job in jobs if job.can_reroute or (job.replica in urgent and job.can_reroute_urgently)]
         rerouted = sorted(waiting, key=lambda job: (self.slots.queue.position(job, now), job.number))[:requests]
         for job in rerouted:
+            if not job.is_counted:  # its next worker will count it
+                self._outbox.record_rejection(job.decision_id)
             self._dispatcher.abort(job, HandedOver(self.node_id), now)
         if rerouted:
             self._dispatcher.advance(now)

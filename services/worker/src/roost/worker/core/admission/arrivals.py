@@ -126,6 +126,7 @@ class JobArrivals:
             job.conversation = self._tasks.begin(job.model, owner, step, job.priority, now - waited_s)
             self._statuses.overlaps.arrived(job.model, self._statuses.requests_of(job.model), now - waited_s, now)
         self._dispatcher.holders[lease] = job
+        job.decision_id = request.decision_id
         self._outbox.record_outcome(request.decision_id, result)
         if acquired.effects:
             self._dispatcher.apply_cache_effects(acquired.effects)
