@@ -14,7 +14,7 @@ from typing import Final
 
 from roost.cluster.model_spec import LLAMA_SERVER
 from roost.worker.core.cache.residency import Close, Stage, StartLoad
-from roost.worker.core.effects import STATE_CHANGED, Effect, ReportChange
+from roost.worker.core.effects import Effect
 from roost.worker.core.memory.spare_process import SpareProcessPolicy
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.command.vllm.spares import Spares
@@ -38,7 +38,8 @@ class GgufSpareKeeper:
         self._vllm = vllm
         self._policy = SpareProcessPolicy(driver.core.catalogue, self._cache)
         self._waiting: list[str] = []
-        driver.add_observer(self._handle_effect, Close, StartLoad, ReportChange)
+        driver.add_observer(self._handle_effect, Close, StartLoad)
+        driver.watch_waiting_loads(self._follow_waiting)
         recipes.watch_entries(self._entry_changed)
 
     def _entry_changed(self, name: str) -> None:
@@ -50,12 +51,12 @@ class GgufSpareKeeper:
     def _handle_effect(self, effect: Effect) -> None:
         if type(effect) is Close:
             self._policy.record_unload(effect.residency.model, is_eviction=effect.is_eviction)
-        if type(effect) is Close or type(effect) is StartLoad:
+        self._spares.changed.set()
+
+    def _follow_waiting(self) -> None:
+        before, self._waiting = self._waiting, [each.model for each in islice(self._cache.waiting, MAX_GUESSES)]
+        if before != self._waiting:
             self._spares.changed.set()
-        elif effect is STATE_CHANGED and (self._waiting or self._cache.has_waiting):
-            before, self._waiting = self._waiting, [each.model for each in islice(self._cache.waiting, MAX_GUESSES)]
-            if before != self._waiting:
-                self._spares.changed.set()
 
     async def run(self) -> None:
         """Keep doing so until cancelled."""

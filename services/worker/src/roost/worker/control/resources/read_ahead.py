@@ -13,8 +13,8 @@ import psutil
 from roost.cluster.model_spec import ModelSpec
 from roost.infra.process.memory_limit import machine_memory_bytes
 from roost.worker.conversations.store import ConversationStore
-from roost.worker.core.cache.residency import Stage
-from roost.worker.core.effects import Effect, ExpectLoad, ReportChange
+from roost.worker.core.cache.residency import Stage, StartLoad
+from roost.worker.core.effects import ExpectLoad
 from roost.worker.driver import EffectDriver
 
 STEP_BYTES: Final = 16 * 1024 * 1024  # between checks for the end of the wait
@@ -36,18 +36,21 @@ class ReadAhead:
         self._next = ""
         self._has_changed = asyncio.Event()
         self._stop = threading.Event()
-        driver.add_observer(self._handle_effect, ExpectLoad, ReportChange)
+        driver.add_observer(self._expect, ExpectLoad)
+        driver.add_observer(lambda _: self._follow_waiting(), StartLoad)
+        driver.watch_waiting_loads(self._follow_waiting)
 
-    def _handle_effect(self, effect: Effect) -> None:
-        cache = self._core.cache
-        if type(effect) is ExpectLoad and not cache.has_waiting:
+    def _expect(self, effect: ExpectLoad) -> None:
+        if not self._core.cache.has_waiting:
             self._read_next(effect.model, is_announced=True)
-        elif type(effect) is ReportChange and (self._next or cache.has_waiting):
-            head = next(cache.waiting, None)
-            if head is not None and head.model != self._next:
+
+    def _follow_waiting(self) -> None:
+        cache = self._core.cache
+        if (head := next(cache.waiting, None)) is not None:
+            if head.model != self._next:
                 self._read_next(head.model)
-            elif head is None and (not self._is_announced or any(each.stage is Stage.LOADING for each in cache.resident)):
-                self._read_next("")
+        elif self._next and (not self._is_announced or any(each.stage is Stage.LOADING for each in cache.resident)):
+            self._read_next("")
 
     def _read_next(self, name: str, *, is_announced: bool = False) -> None:
         self._next, self._is_announced = name, is_announced

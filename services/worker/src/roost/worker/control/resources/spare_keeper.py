@@ -9,7 +9,7 @@ from roost.cluster.replica import Replica
 from roost.cluster.sizes import format_size
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Close, Stage, StartLoad
-from roost.worker.core.effects import STATE_CHANGED, Effect, ReportChange
+from roost.worker.core.effects import Effect
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.command.launch import Launch
 from roost.worker.engines.command.speedups import Speedup
@@ -40,7 +40,8 @@ class SpareKeeper:
         self._changes = 0  # of the entries and of the models in memory, and lost spares
         self._seen: object = None
         self._wake = asyncio.Event()
-        driver.add_observer(self._handle_effect, Close, StartLoad, ReportChange)
+        driver.add_observer(self._handle_effect, Close, StartLoad)
+        driver.watch_waiting_loads(self._follow_waiting)
         recipes.watch_entries(self._entry_changed)
 
     def _entry_changed(self, name: str) -> None:
@@ -58,10 +59,11 @@ class SpareKeeper:
             return
         if type(effect) is Close:
             self._policy.record_unload(effect.residency.model, is_eviction=effect.is_eviction)
-        if type(effect) is Close or type(effect) is StartLoad:
-            self._changes += 1
-            self._wake.set()
-        elif effect is STATE_CHANGED and self._cache.has_waiting:
+        self._changes += 1
+        self._wake.set()
+
+    def _follow_waiting(self) -> None:
+        if self._policy.models and self._cache.has_waiting:
             self._wake.set()
 
     async def run(self) -> None:
