@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from roost.worker.engines.interface import Paused
-from roost.worker.execution.admitted import AdmittedRequest
 from roost.worker.execution.attempts import RequestAttempts
+from roost.worker.execution.readiness import AdmittedRequest
 from roost.worker.kvcache.admission import Shortage
 from roost.worker.requests.progress import RequestProgress
 

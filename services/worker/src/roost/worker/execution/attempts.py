@@ -32,11 +32,10 @@ from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import Exported, Finished, Paused, PrefillDone, PrefillProgress, Resume, Stalled
 from roost.worker.engines.upstream.segments import SegmentedResponse
-from roost.worker.execution.admitted import AdmittedRequest
 from roost.worker.execution.cache_user import JobCacheUser
 from roost.worker.execution.kv_transfer import PendingKvCache
 from roost.worker.execution.preparation import ModelPreparation
-from roost.worker.execution.readiness import ReplicaReadiness
+from roost.worker.execution.readiness import AdmittedRequest, ReplicaReadiness
 from roost.worker.execution.stream_recorder import StreamRecorder
 from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost

@@ -4,13 +4,15 @@ For each restart or move, the request goes back to the queue and waits for anoth
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.models.auto_size import AutoSize
 from roost.infra.telemetry.logs import get_logger
+from roost.worker.context.cut_responses import HeldEnding
 from roost.worker.context.overflow import exceeded_context
-from roost.worker.context.request_fit import FILLED_SHARE, STEP_AFTER_CUT, ResponseEnd
+from roost.worker.context.request_fit import FILLED_SHARE, STEP_AFTER_CUT, RequestFit, ResponseEnd
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.jobs import Job
 from roost.worker.core.memory.options import CacheNeed
@@ -18,16 +20,51 @@ from roost.worker.core.replicas import restarting_sibling
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.adapter_model import AdapterModel
-from roost.worker.engines.interface import LoadedModel, Paused
-from roost.worker.execution.admitted import AdmittedRequest
+from roost.worker.engines.interface import LoadedModel, Paused, Resume
+from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.execution.preparation import ModelPreparation
 from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
+from roost.worker.requests.generation import GenerationRequest
+from roost.worker.requests.progress import RequestProgress
 
 LOGGED_WAIT_S: Final = 1.0
 MAX_CUT_PROMPTS: Final = 256  # the failed requests whose retries are recognized
 
 log = get_logger()
+
+
+@dataclass(slots=True)
+class AdmittedRequest:
+    """An admitted request. `spec` is the model or adapter that it names, and `adapter` its hold on that adapter."""
+
+    request: GenerationRequest
+    spec: ModelSpec
+    body: UpstreamBody
+    job: Job
+    fit: RequestFit
+    progress: RequestProgress
+    adapter: AdapterModel | None = None
+    resume: Resume | None = None
+    known_fingerprint: str = ""  # to its caller
+    ending: HeldEnding | None = None  # on a vLLM or SGLang server that could grow
+    cut_tokens: int = 0  # of prompt and output, when such a server last cut it
+    has_begun: bool = False  # an attempt has finished its prefill
+    is_answered: bool = False
+    is_queued: bool = False  # it must wait for another grant
+    is_moving: bool = False  # that grant is another replica's
+    has_left_silence: bool = False  # it has moved off a silent replica, which it may do once
+
+    @property
+    def can_move(self) -> bool:
+        """Whether another replica could run it from the start, unnoticed by its caller."""
+        is_paused = self.resume is not None and self.resume.paused is not None
+        return not (self.has_begun or self.job.has_output or is_paused)
+
+    def release_adapter(self) -> None:
+        if self.adapter is not None:
+            self.adapter.release()
+            self.adapter = None
 
 
 def lacks_adapter_cause(name: str) -> Cause:

@@ -29,10 +29,10 @@ from roost.worker.engines.interface import (
 )
 from roost.worker.engines.server_flags import PRESETS_WITH_FAMILIES
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.execution.admitted import AdmittedRequest
 from roost.worker.execution.attempts import RequestAttempts
 from roost.worker.execution.kv_transfer import PendingKvCache
 from roost.worker.execution.preparation import ModelPreparation
+from roost.worker.execution.readiness import AdmittedRequest
 from roost.worker.execution.stream_recorder import StreamRecorder
 from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
