@@ -203,11 +203,11 @@ async def test_the_users_settings_decide_the_size(tmp_path, cards, changes, shar
         assert fraction(await ask(running, "a")) == share
 
 
-async def test_an_idle_large_server_shrinks_for_a_newcomer(tmp_path, cards, monkeypatch):
+async def test_an_idle_large_server_that_cannot_sleep_shrinks_for_a_newcomer(tmp_path, cards, monkeypatch):
     cards()
     monkeypatch.setattr("roost.worker.core.memory.demand.MIN_LATEST_S", 0.0)
     monkeypatch.setattr("roost.worker.core.memory.demand.LATEST_RESTARTS", 0)
-    async with worker(tmp_path, many(tmp_path)) as running:
+    async with worker(tmp_path, many(tmp_path, more="options.sleep = false")) as running:
         assert fraction(await ask(running, "a", 60_000)) == 1
         core = running.runtime.core
         await eventually(lambda: core.sizer.without_surplus(core.cache.get(Replica("a")), asyncio.get_running_loop().time()))
