@@ -96,7 +96,7 @@ def test_every_query_uses_the_selected_datasource(path: Path) -> None:
 
 # Only series that add up to a total may be stacked: event rates, and these gauges.
 SUMMABLE = re.compile(
-    r"\(*sum by \([\w, ]+\) \(+(last_over_time\()?(roost_\w+_total|roost_gateway_wait_seconds_sum|roost_queued_requests)\{"
+    r"\(*sum by \([\w, ]+\) \(+(last_over_time\()?(roost_\w+_total|roost_gateway_wait_seconds_sum|roost_queued_requests|roost_sleepers)\{"
 )
 
 
