@@ -207,7 +207,7 @@ async def test_an_idle_large_server_that_cannot_sleep_shrinks_for_a_newcomer(tmp
     cards()
     monkeypatch.setattr("roost.worker.core.memory.demand.MIN_LATEST_S", 0.0)
     monkeypatch.setattr("roost.worker.core.memory.demand.LATEST_RESTARTS", 0)
-    async with worker(tmp_path, many(tmp_path, more="options.sleep = false")) as running:
+    async with worker(tmp_path, many(tmp_path), max_sleepers=0) as running:
         assert fraction(await ask(running, "a", 60_000)) == 1
         core = running.runtime.core
         await eventually(lambda: core.sizer.without_surplus(core.cache.get(Replica("a")), asyncio.get_running_loop().time()))
