@@ -6,6 +6,7 @@ import pytest
 from engine_subjects import needs_xllamacpp
 from example_cluster import example_cluster, ok
 from installed_servers import children_running
+from scripted_gguf import QWEN_TEMPLATE, unique_words, write_reciter
 from tiny_gguf import write_tiny_gguf
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
@@ -13,6 +14,7 @@ CHAT = "/v1/chat/completions"
 QUESTION = {"role": "user", "content": "What is the capital of France?"}
 EIGHT_CHOICES = {"model": "fast", "n": 8, "max_tokens": 4, "messages": [QUESTION]}
 TRAILING = {"model": "fast", "max_tokens": 4, "temperature": 0, "messages": [QUESTION, {"role": "assistant", "content": "Paris."}]}
+RECITED = unique_words(4)
 STREAMED_OR_NOT = pytest.mark.parametrize("stream", [False, True])
 
 
@@ -20,7 +22,8 @@ STREAMED_OR_NOT = pytest.mark.parametrize("stream", [False, True])
 def roost(tmp_path_factory):
     folder = tmp_path_factory.mktemp("cluster")
     source = f'source = "{write_tiny_gguf(folder / "tiny.gguf")}"'
-    with example_cluster(folder, f"[models.fast]\n{source}\n[models.narrow]\n{source}\nlimits.parallel = 1\n") as roost:
+    reciter = f'[models.reciter]\nsource = "{write_reciter(folder / "reciter.gguf", QWEN_TEMPLATE, RECITED)}"\n'
+    with example_cluster(folder, f"{reciter}[models.fast]\n{source}\n[models.narrow]\n{source}\nlimits.parallel = 1\n") as roost:
         yield roost
 
 
@@ -211,3 +214,35 @@ def test_an_infill_that_the_model_cannot_do_gets_llama_cpps_reason_and_restarts_
 def test_a_completion_may_turn_logprobs_off_as_a_chat_does(roost):
     body = {"model": "fast", "prompt": "a", "max_tokens": 2, "logprobs": False}
     assert [choice["logprobs"] for choice in choices(roost, body, "/v1/completions")] == [None]
+
+
+def events_of(roost, path, body):
+    response = roost.http.post(path, json=body | {"temperature": 0, "stream": True})
+    assert response.status_code == 200, response.text
+    assert "__verbose" not in response.text
+    return [json.loads(line[6:]) for line in response.text.splitlines() if line.startswith("data: {")]
+
+
+def test_a_messages_stream_keeps_text_that_could_begin_a_stop_sequence_and_names_the_one_that_matched(roost):
+    def message(*stop_sequences):
+        body = {"model": "reciter", "messages": [QUESTION], "max_tokens": 3, "stop_sequences": stop_sequences}
+        deltas = [each.get("delta", {}) for each in events_of(roost, "/v1/messages", body)]
+        ending = next(each for each in deltas if each.get("stop_reason"))
+        return "".join(each.get("text", "") for each in deltas), ending["stop_reason"], ending["stop_sequence"]
+
+    text, *ending = message()
+    assert ending == ["max_tokens", None]
+    assert message(RECITED[2] + "!") == (text, *ending)
+    assert message("no such text", RECITED[1]) == (text[: text.index(RECITED[1])], "stop_sequence", RECITED[1])
+
+
+@pytest.mark.parametrize("fields", [{"n_cmpl": 2}, {"prompt": ["hello", "world"]}, {"prompt": ["hello", 300], "n_cmpl": 2}], ids=str)
+def test_each_choice_of_a_native_stream_keeps_text_that_could_begin_a_stop_string(roost, fields):
+    def texts(**more):
+        body = {"model": "fast", "prompt": "hello", "n_predict": 6, "logit_bias": [[300, 100]]}  # so that batching cannot change the text
+        events = events_of(roost, "/completion", body | fields | more)
+        assert sorted(each["index"] for each in events if each["stop"]) == [0, 1]
+        return ["".join(each["content"] for each in events if each["index"] == index) for index in (0, 1)]
+
+    expected = texts()
+    assert texts(stop=[text[-4:] + "!!" for text in expected]) == expected

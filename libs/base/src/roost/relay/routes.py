@@ -126,6 +126,7 @@ ROUTES: Final = (
 )
 
 TEXT_ROUTES: Final = (CHAT, COMPLETIONS)
+CHOICE_ROUTES: Final = (*TEXT_ROUTES, LLAMA_COMPLETION, INFILL)  # a request may ask for several choices
 """The routes of an engine without an HTTP server."""
 
 TRANSLATED_PATHS: Final = frozenset({RESPONSES.path, MESSAGES.path, COUNT_TOKENS.path})

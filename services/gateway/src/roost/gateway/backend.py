@@ -44,6 +44,7 @@ from roost.gateway.router.messages import Forward, RouteOptions, Scheduled
 from roost.infra.errors import status_of
 from roost.relay.json_fields import split_object, value_of
 from roost.relay.routes import (
+    CHOICE_ROUTES,
     EMBEDDINGS,
     MISSING_ROUTE_STATUSES,
     PRIVATE_REQUEST_HEADERS,
@@ -151,10 +152,10 @@ class Backend:
         except RoostError as error:
             if status_of(error) is not grpc.StatusCode.UNIMPLEMENTED:
                 raise
-            if route not in TEXT_ROUTES:
-                raise RouteUnsupported(summary.model, route.path) from error
             if (choices := _several_choices(call, route, summary)) is None:
-                raise
+                if route in TEXT_ROUTES:
+                    raise
+                raise RouteUnsupported(summary.model, route.path) from error
             async with aclosing(self._send_each(call, route, summary, choices)) as items:
                 async for item in items:
                     if not (reply.has_started and type(item) is StreamStart):  # keep-alive comments may have started the stream
@@ -226,15 +227,20 @@ class Backend:
             call.request_id,
             options,
             summary.user,
-            has_fallback=call.has_fallback or (route in TEXT_ROUTES and call.prompt_index is None) or is_translated(route.path),
+            has_fallback=call.has_fallback or _may_split(call, route, summary) or is_translated(route.path),
             prompt_index=call.prompt_index,
             is_joined=summary.is_joined,
         )
 
 
+def _may_split(call: HttpCall, route: Route, summary: RequestSummary) -> bool:
+    """Return whether a request's choices could be merged again. Splitting a choice once more would get around MAX_CHOICES."""
+    return call.prompt_index is None and route in (CHOICE_ROUTES if summary.is_stream else TEXT_ROUTES)
+
+
 def _several_choices(call: HttpCall, route: Route, summary: RequestSummary) -> Choices | None:
     """Return the choices into which a request can be split, or None. Raises InvalidField."""
-    if route not in TEXT_ROUTES or call.prompt_index is not None:  # splitting a choice again would get around MAX_CHOICES
+    if not _may_split(call, route, summary):
         return None
     choices = Choices(route, summary.body)
     return None if choices.is_one else choices

@@ -1,6 +1,6 @@
 """Run a request for several choices as one request for each, and merge their responses.
 
-That is for a model that cannot generate them together: it has too few slots, or needs a seed for each.
+That is for a model that cannot generate them together: it has too few slots, needs a seed for each, or would withhold their last text.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from roost.cluster.errors import InvalidField
 from roost.gateway.http.call import JSON, FullResponse, Reply, StreamStart
 from roost.gateway.http.errors import ApiError, api_error_of_response
 from roost.relay.json_fields import is_set, join_object, raw, split_object, value_of
-from roost.relay.routes import COMPLETIONS, Route
+from roost.relay.routes import COMPLETIONS, LLAMA_COMPLETION, TEXT_ROUTES, Route
 from roost.relay.sse import DONE, split_events, write_event
 from roost.relay.stream_rules import RANDOM_SEEDS
 
@@ -33,8 +33,9 @@ class Choices:
         if n is None or n < 1 or not n.is_integer():
             raise InvalidField(name, "must be a whole number, 1 or more")
         self.n = int(n)
-        listed = (value_of(fields, "prompt", list[Raw]) or []) if route is COMPLETIONS else []
-        is_batch = bool(listed) and not bytes(listed[0])[:1].isdigit()  # a list of token ids is one prompt
+        self._is_native = route not in TEXT_ROUTES
+        listed = (value_of(fields, "prompt", list[Raw]) or []) if route in (COMPLETIONS, LLAMA_COMPLETION) else []
+        is_batch = bool(listed) and not any(bytes(each)[:1].isdigit() for each in listed)  # a list with token ids is one prompt
         self._prompts: Sequence[Raw | None] = listed if is_batch else [None]
         self.count = self.n * len(self._prompts)
         self.is_one = self.count == 1 and not is_batch
@@ -61,7 +62,7 @@ class Choices:
         async with aclosing(_interleaved(replies)) as items:
             async for index, item in items:
                 if isinstance(item, bytes):
-                    yield merger.renumbered(index, item)
+                    yield _native_events(index, item) if self._is_native else merger.renumbered(index, item)
                 elif isinstance(item, StreamStart):
                     if not merger.is_stream:
                         merger.is_stream = True
@@ -73,7 +74,8 @@ class Choices:
                     return
                 else:
                     merger.add_whole(index, item)
-        yield merger.stream_end() if merger.is_stream else merger.whole()
+        if not self._is_native:
+            yield merger.stream_end() if merger.is_stream else merger.whole()
 
 
 class _Merger:
@@ -129,6 +131,11 @@ class _Merger:
         prompt_tokens = sum(_count(usage, "prompt_tokens") for usage in firsts)
         completion_tokens = sum(_count(usage, "completion_tokens") for usage in self._usages.values())
         return {"prompt_tokens": prompt_tokens, "completion_tokens": completion_tokens, "total_tokens": prompt_tokens + completion_tokens}
+
+
+def _native_events(index: int, events: bytes) -> bytes:
+    """Renumber the events of one choice on a route of llama.cpp's own, where each choice has its own counts and ending."""
+    return b"".join(event if data is None else write_event({**data, "index": index}) for event, data in split_events(events))
 
 
 def _count(usage: dict[str, Any], name: str) -> int:

@@ -17,6 +17,7 @@ from roost.relay.output_fields import FieldDialect, Given, engine_fields, needs_
 from roost.relay.routes import (
     APPLY_TEMPLATE,
     CHAT,
+    CHOICE_ROUTES,
     COMPLETIONS,
     COUNT_TOKENS,
     EMBEDDINGS,
@@ -149,7 +150,7 @@ def _history_fields(request: UpstreamBody) -> Mapping[str, object]:
 
 
 def _loses_part_of_messages(request: UpstreamBody) -> bool:
-    """Return whether llama.cpp's own Messages route would ignore something that changes the result."""
+    """Return whether llama.cpp's own Messages route would ignore something that changes the result, or withhold a stream's last text."""
     choice = request.field("tool_choice", dict) or {}
     thinking = request.field("thinking", dict) or {}
     return bool(
@@ -157,6 +158,7 @@ def _loses_part_of_messages(request: UpstreamBody) -> bool:
         or choice.get("type") in ("none", "tool")
         or choice.get("disable_parallel_tool_use")
         or thinking.get("type") == "disabled"
+        or (request.http.is_stream and any(len(each) > 1 for each in request.field("stop_sequences", list[str]) or ()))
         or _DROPPED_CONTENT.search(request.http.body)
     )
 
@@ -179,7 +181,7 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> Respo
     if has_known_slots and route in (CHAT, COMPLETIONS) and request.choices > spec.max_parallel:
         raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "forward each choice")
     if kind is ServerKind.LLAMA_CPP:
-        if route in (CHAT, COMPLETIONS) and _may_lack_text_of_choices(request):
+        if route in CHOICE_ROUTES and _may_lack_text_of_choices(request):
             raise NotServedHere("a stream of several choices would lack text that could begin a stop string", "forward each choice")
         if route in (CHAT, MESSAGES):
             return (LlamaChatRelay if route is CHAT else LlamaMessagesRelay)(request)

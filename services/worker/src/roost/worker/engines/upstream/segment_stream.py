@@ -6,7 +6,7 @@ from typing import Any, Final
 from roost.cluster.values import table
 from roost.relay.json_fields import Fields, raw, value_of
 from roost.relay.routes import StreamFormat
-from roost.relay.sse import split_events
+from roost.relay.sse import split_events, write_event
 from roost.worker.engines.upstream.generation_body import GenerationBody
 from roost.worker.engines.upstream.segment_events import ENDINGS, is_opening, is_text, without_timings
 from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, token_count
@@ -16,6 +16,8 @@ CHARACTER_TOKENS: Final = 4  # at most, of one character
 # A quote inside a JSON string is escaped, so generated text cannot match these.
 _CALL: Final = b'"tool_calls":'
 _LOGPROBS: Final = b'"logprobs":{'
+_DETAILS: Final = b'"__verbose":'
+_STOPPED: Final = b'"finish_reason":"stop"'
 _PROGRESS: Final = b'"prompt_progress":'
 
 
@@ -27,6 +29,7 @@ class SegmentStream:
 
     `may_withhold`: the call has stop strings, so the server may keep the text of its last tokens. It still sends their ids and logprobs.
     Those must not arrive twice if the tokens are generated again, so `feed` delays all events after the last output that has a count.
+    Such a chat names its matched stop string in `stop_reason`, as on vLLM. llama.cpp has that only in its `verbose` details.
     """
 
     def __init__(self, request: GenerationBody, *, is_counted: bool, may_withhold: bool = False) -> None:
@@ -42,6 +45,8 @@ class SegmentStream:
         self._awaits_text = self._awaits_call = is_counted and request.is_chat
         self._hides_timings = is_counted and not value_of(request.fields, "timings_per_token", bool)
         self._hides_progress = is_counted and not value_of(request.fields, "return_progress", bool)
+        self._hides_details = may_withhold and request.is_chat and request.is_stream and not value_of(request.fields, "verbose", bool)
+        self._stopped = _STOPPED
         self._may_withhold = may_withhold
         self._shown_tokens = 0  # at the last output, or -1 if the server has counted none
         self._delayed: list[bytes] = []
@@ -70,11 +75,11 @@ class SegmentStream:
     @property
     def delayed(self) -> bytes:
         """The events that `feed` has not returned yet. At the stream's end, they include its ending."""
-        return self._as_asked(b"".join(self._delayed))
+        return self._as_asked(b"".join(self._delayed)).replace(_STOPPED, self._stopped)
 
     def request_fields(self) -> Fields:
         """Return the fields to add to the call's request."""
-        wanted = {"timings_per_token": self._hides_timings, "return_progress": self._hides_progress}
+        wanted = {"timings_per_token": self._hides_timings, "return_progress": self._hides_progress, "verbose": self._hides_details}
         return {name: raw(True) for name, is_added in wanted.items() if is_added}
 
     def feed(self, data: bytes, *, is_end: bool) -> bytes:
@@ -85,6 +90,8 @@ class SegmentStream:
             events += parser.feed(b"")
         if _PROGRESS in events:
             events = self._read_progress(events)
+        if self._hides_details and _DETAILS in events:
+            events = self._read_details(events)
         if self._awaits_text:
             self._find_first_text(events)
         if self._awaits_call and _CALL in events:
@@ -141,6 +148,17 @@ class SegmentStream:
             if _CALL in event:
                 return
             self.tokens_before_call = token_count(table(table(data).get("timings")).get("predicted_n"), self.tokens_before_call)
+
+    def _read_details(self, events: bytes) -> bytes:
+        kept = []
+        for event, data in split_events(events):
+            if data is None or "__verbose" not in data:
+                kept.append(event)
+                continue
+            if word := table(data.pop("__verbose")).get("stopping_word"):
+                self._stopped = b'%s,"stop_reason":%s' % (_STOPPED, bytes(raw(word)))
+            kept.append(write_event(data))
+        return b"".join(kept)
 
     def _read_progress(self, events: bytes) -> bytes:
         kept = []
