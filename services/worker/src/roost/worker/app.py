@@ -358,20 +358,13 @@ async def _update_readiness(
 
 async def _update_health(server: RpcServer, runtime: Runtime, links: Links) -> None:
     """Set gRPC health to NOT_SERVING while the worker drains or no scheduler can route to it."""
-    changed = asyncio.Event()
     reported = True
-
-    def wake_if_changed() -> None:
-        if runtime.core.is_draining == reported:  # the links are only polled
-            changed.set()
-
-    runtime.subscribe(wake_if_changed)
     while True:
-        changed.clear()
+        runtime.drain_changed.clear()
         if _is_serving(runtime, links) != reported:
             reported = not reported
             await server.set_serving(reported)
-        await wait_at_most(HEALTH_INTERVAL_S, changed.wait())
+        await wait_at_most(HEALTH_INTERVAL_S, runtime.drain_changed.wait())
 
 
 async def _unload_idle(runtime: Runtime, store: ConversationStore) -> None:

@@ -167,9 +167,9 @@ class ServedRequest:
 
     def _keep_rejection(self, error: ApiError | None) -> None:
         """Keep the error of a model server's response, or forget that of an earlier attempt."""
-        self.keep_error("" if error is None else error.message)
-        self.rejection = ""
+        self.error = self.rejection = ""
         if error is not None:
+            self.keep_error(error.message)
             self.rejection = "invalid_field" if isinstance(rpc_error_of(error, self.model), InvalidField) else "model_server_error"
 
     def end(self, result: str) -> None:

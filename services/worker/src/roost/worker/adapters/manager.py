@@ -47,7 +47,6 @@ class AdapterManager:
         self._unloaded: dict[str, ModelSpec] = {}  # by an operator; left out of the base model's next start
         self._listed: dict[str, Mapping[str, AdapterFile]] = {}  # what reports list, by base model
         self._choosing: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        driver.add_observer(self._handle_effect, ReportChange)
 
     async def check(self, spec: ModelSpec) -> None:
         """Raise ModelLoadFailed if the adapter's file is known to be unusable. Downloads nothing."""
@@ -60,7 +59,7 @@ class AdapterManager:
     async def prepare_start(self, base: ModelSpec, wanted: str = "") -> None:
         """Choose the LoRA adapters with which the model `base` will be started. The adapter named `wanted` gets first priority."""
         async with self._choosing[base.name]:
-            self._listed.setdefault(base.name, NO_ADAPTERS)
+            self._list_adapters_of(base.name)
             if base.has_file and self._core.cache.find_any(base.name) is CacheResult.COLD_START:
                 await self._choose(Replica(base.name), wanted)
 
@@ -71,7 +70,7 @@ class AdapterManager:
 
         Raises ModelLoadFailed, or EngineFailed if the base model is no longer loaded.
         """
-        self._listed.setdefault(spec.base, NO_ADAPTERS)
+        self._list_adapters_of(spec.base)
         try:
             file = await self._file_of(spec, may_download=True)
             if file is None or (model := self._loaded_base(replica)) is None:
@@ -177,8 +176,13 @@ class AdapterManager:
         self._core.failures.load_failed(error.name, error)
         self._update_reports()
 
+    def _list_adapters_of(self, base: str) -> None:
+        if not self._listed:
+            self._driver.add_observer(self._handle_effect, ReportChange)
+        self._listed.setdefault(base, NO_ADAPTERS)
+
     def _handle_effect(self, effect: ReportChange) -> None:
-        if self._listed and effect is STATE_CHANGED:
+        if effect is STATE_CHANGED:
             self._update_reports()
 
     def _update_reports(self) -> None:

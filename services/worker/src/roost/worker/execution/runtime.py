@@ -61,6 +61,7 @@ class Runtime:
         self._clock = clock
         self._waiters = Waiters(driver, clock=clock)
         self._listeners: list[Callable[[], None]] = []
+        self.drain_changed = asyncio.Event()  # its one waiter clears it
         self._idle = asyncio.Event()
         self._changed = asyncio.Event()
         driver.add_observer(self._handle_effect, ReportChange)
@@ -239,6 +240,7 @@ class Runtime:
         """
         unfinished = self.core.drain(resume=resume, until=math.inf if grace_s is None else self._clock() + grace_s)
         self.restart.set_requested(is_wanted=restarts, grace_s=grace_s)
+        self.drain_changed.set()
         self._driver.dispatch()
         return unfinished
 
@@ -252,6 +254,7 @@ class Runtime:
     def begin_stop(self, grace_s: float) -> None:
         """Drain for a stop, which no operator can undo. Requests still running after `grace_s` seconds migrate."""
         self.core.begin_stop(self._clock() + grace_s)
+        self.drain_changed.set()
         self._driver.dispatch()
 
     async def wait_idle(self) -> None:
