@@ -16,13 +16,15 @@ _POSTGRESQL: Final = re.compile(r"postgres(?:ql)?(?:\+\w+)?$", re.IGNORECASE)
 _LIKE_A_PORT: Final = re.compile(r"^[^/?:@\[]*:\d*(?=[/?])(?:[^?@]|\?(?!\w+=))*@")
 _CLOSING: Final = "'.,;:)]}>"
 
-_NAME: Final = r"(?:api[-_]k(?:ey?)?|(?:hf|hub|api|auth|access|bearer)[-_]token|password|secret(?:[-_](?:access[-_])?key)?)"
+_TOKEN_KINDS: Final = ("hf", "hub", "api", "auth", "access", "bearer")
+_NAME: Final = rf"(?:api[-_]k(?:ey?)?|(?:{'|'.join(_TOKEN_KINDS)})[-_]token|password|secret(?:[-_](?:access[-_])?key)?)"
 _FLAG: Final = rf"(?:--(?:[a-z]{{1,20}}[-_]){{0,3}}{_NAME}|(?<![\w-])-hft)"
 _QUOTE: Final = r"""\\{0,3}["']"""  # it is escaped in JSON within JSON
 _STRING: Final = rf"(?>(?P<quote>{_QUOTE})(?:[^\\\n]|\\.)*?(?P=quote))"
 _STRINGS: Final = rf"(?:,?\s*(?!{_QUOTE}-){_STRING}(?!\s*:))+"
 _WORD: Final = rf"""(?!{_QUOTE}[\s,:\]}}]){_STRING}|(?:[^\s"'\\]|\\[^\s"'nrt])+"""
-_HINTS: Final = ("api-k", "api_k", "-token", "_token", "-hft", "password", "secret")  # far quicker than the patterns
+# Far quicker than the patterns. They must not match a request's log line, which has `first_token_s`.
+_HINTS: Final = ("api_k", "_hft", "password", "secret", *(f"{kind}_token" for kind in _TOKEN_KINDS))
 _NAMED_VALUES: Final = tuple(
     re.compile(rf"(?P<name>{name})(?P<values>{values})")
     for name, values in (
@@ -47,8 +49,7 @@ def without_secrets(text: str) -> str:
 
     A JSON object or array stays valid, and keeps all its keys. Shorten the text only afterwards.
     """
-    lower = text.lower().replace("tokens", "")  # most log lines count some
-    has_name = any(hint in lower for hint in _HINTS)
+    has_name = any(map(text.lower().replace("-", "_").__contains__, _HINTS))
     if not has_name and "://" not in text:
         return text
     if text.lstrip().startswith(("{", "[")):
