@@ -11,10 +11,11 @@ from tier_reports import GB, many_sleepers, tiered_worker
 from roost.cli.output.json_views import state_json
 from roost.cli.output.tables import state_view
 from roost.cli.subcommands.explain import candidates_table, explained_json
-from roost.cli.top.rows import model_rows, worker_rows
+from roost.cli.top.rows import gpu_rows, model_rows, worker_rows
 from roost.client import StorageTier, StoredModel
 from roost.client.codec import cluster_state_from_wire
 from roost.client.explain import explained_from_wire
+from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.worker_state import WorkerState
 from roost.infra.codec.catalogue import catalogue_model_to_wire
 from roost.infra.codec.workers import state_to_wire
@@ -99,3 +100,13 @@ def test_json_and_top_say_where_a_sleepers_weights_are():
     assert sleeper.items() >= {"weights_in": "page_cache", "file_bytes": 8 * GB, "is_parked": True, "wake_s": 1.7}.items()
     [details] = ["\n".join(row.details) for row in model_rows(state) if row.name == "gemma-4b"]
     assert ("page cache" in details, "1.7 s" in details) == (True, True)
+
+
+def test_a_gpus_details_name_the_sleepers_that_hold_its_memory():
+    pools = tuple(MemoryPool(name, 80 * GB) for name in ("host", "gpu0", "gpu1"))
+    stored = {
+        name: StoredModel(StorageTier.ASLEEP, 4 * GB + gpu_bytes, footprint=Footprint(1, gpu_bytes, 4 * GB, (1,)))
+        for name, gpu_bytes in (("sleeper", 2 * GB), ("parked", 0))
+    }
+    first, second = ("\n".join(row.details) for row in gpu_rows(cluster_of(WorkerState("w1", pools=pools, stored=stored))))
+    assert ("sleeper" in first, "sleeper" in second, "parked" in second) == (False, True, False)

@@ -79,6 +79,13 @@ async def test_a_sleeper_that_goes_wrong_is_started_again_and_no_response_change
         assert bool(server.file()) == (fault == "killed")  # the others have ruled out the file
         assert (await complete(running, "a"), len(server.starts)) == (expected, 2)
 
+        if fault == "hung_wake":
+            await running.reload()
+            await running.runtime.unload("a")
+            await complete(running, "a")
+            await evict(running)
+            assert server.file()
+
 
 async def test_a_disk_that_fills_during_the_write_costs_at_most_a_start(tmp_path, server):
     server.fault("full_disk")

@@ -8,9 +8,9 @@ from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
 from roost.cluster.models.replicas import labelled, replica_on
 from roost.cluster.models.tier_use import TierUse, tier_uses
-from roost.cluster.models.tiers import StoredModel
+from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.reach import describe_address, status_of
-from roost.cluster.replica import ModelOrReplica, further_replicas
+from roost.cluster.replica import ModelOrReplica, further_replicas, model_of
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelStatus
 
 NO_COUNTS = CacheCounters()
@@ -135,6 +135,11 @@ def _gpu_row(worker: WorkerSnapshot, use: PoolUse, position: int, *, is_one_mach
     pool, node_id = use.pool, worker.state.node_id
     order = f"{node_id} {position:02}"  # by name, gpu10 would come before gpu2
     here = [(*replica_on(status, position - 1), size_bytes) for status, size_bytes in use.models]
+    asleep = [
+        f"{model_of(name)}: asleep, {size_text(held.gpu_bytes)} here"
+        for name, stored in worker.state.stored.items()
+        if stored.tier is StorageTier.ASLEEP and (held := stored.footprint) is not None and held.gpu_bytes and position - 1 in held.cards
+    ]
     cells = (
         Cell(pool.name if is_one_machine else f"{node_id} {pool.name}", order),
         _percent(pool.utilization),
@@ -147,6 +152,7 @@ def _gpu_row(worker: WorkerSnapshot, use: PoolUse, position: int, *, is_one_mach
             f"{label}: {size_text(size_bytes)} here, {status.in_flight} running, {status.queued} queued"
             for label, status, size_bytes in here
         ),
+        *sorted(asleep),
     )
     return TopRow(order, cells, details, is_unhealthy=worker.liveness.value != "live")
 

@@ -167,3 +167,12 @@ def test_a_cache_leaves_space_for_the_sleeper_of_a_rival_unless_a_request_needs_
     world = PagedWorld(weights=dict.fromkeys(names, 30_000))
     assert world.ask("a", prompt).result == "ok"
     assert (world.card - world.running("a").holding.size_bytes >= residue_on(world.card)) == leaves_space
+
+
+@pytest.mark.parametrize("sleeps", [True, False])
+def test_a_long_prompts_ample_cache_leaves_space_only_for_a_rival_that_sleeps(monkeypatch, sleeps):
+    monkeypatch.setattr("roost.worker.core.memory.growth.LONG_PROMPT_TOKENS", 1000)
+    world = PagedWorld(weights=dict.fromkeys("ab", 30_000))
+    object.__setattr__(world.core.catalogue.get("b"), "options", {"sleep": sleeps})  # the world's engine has no such option
+    assert world.ask("a", 2000).result == "ok"
+    assert (world.card - world.running("a").holding.size_bytes >= residue_on(world.card)) == sleeps

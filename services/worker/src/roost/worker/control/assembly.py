@@ -411,6 +411,7 @@ class WorkerModels:
             engine.forget_failures()
         self._check.forget()
         self._hub_cache.forget_failures()
+        self.runtime.host.forget_failures()
         self._recipes.forgive()
         for name in self._sizes.too_large():
             self._recipes.read_files(name)

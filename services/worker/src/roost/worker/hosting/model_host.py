@@ -154,6 +154,11 @@ class ModelHost:
                 for hosted in self._hosted.values():
                     hosted.request_close()
 
+    def forget_failures(self) -> None:
+        """Let servers try the steps of a sleep again that were overdue."""
+        if self._sleep_host is not None:
+            self._sleep_host.barred.clear()
+
     @property
     def is_changing(self) -> bool:
         """Whether a model is loading or has a GPU to itself. Each such step has its own timeout."""

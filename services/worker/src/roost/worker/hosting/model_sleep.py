@@ -52,7 +52,7 @@ class Means(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class SleepHost:
-    """What a worker's sleeping servers share. `barred` has the means that were overdue, or slower than a start, by name and weights."""
+    """What a worker's sleeping servers share. `barred` has the means that were overdue, or slower than a start, by entry and weights."""
 
     driver: EffectDriver
     gpus: GpuLoads
@@ -61,7 +61,7 @@ class SleepHost:
     history: ModelHistory
     metrics: WorkerMetrics
     clock: Callable[[], float]
-    barred: set[tuple[str, str, Means]] = field(default_factory=set)
+    barred: set[tuple[str, Means]] = field(default_factory=set)
 
 
 class ModelSleep:
@@ -75,6 +75,7 @@ class ModelSleep:
         self._residency = residency
         self._model: LoadedModel = model
         self._server: Sleepable = model
+        self._identity = ascii((residency.model, model.fingerprint, recipe.entry.args, recipe.entry.options))
         self._stated_bytes = sleeping_host_bytes(recipe.spec) or 0
         gpu_bytes = residency.size_bytes - residency.holding.host_bytes
         self._weights_bytes = min(gpu_bytes, weights_of(recipe.spec, recipe.facts.model) or recipe.facts.weights_bytes or gpu_bytes)
@@ -160,10 +161,10 @@ class ModelSleep:
         return bool(possible) and not cache.budget.fits_together([*held, *possible])
 
     def _may_use(self, means: Means) -> bool:
-        return (self._residency.model, self._model.fingerprint, means) not in self._host.barred
+        return (self._identity, means) not in self._host.barred
 
     def _bar(self, means: Means) -> None:
-        self._host.barred.add((self._residency.model, self._model.fingerprint, means))
+        self._host.barred.add((self._identity, means))
 
     def _expected_ram(self, means: Means) -> int:
         if means in self._asleep_bytes:

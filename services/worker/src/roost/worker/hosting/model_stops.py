@@ -54,7 +54,8 @@ class ModelStops:
 
     def mark_lost(self, residency: Residency, why: str, reason: str = "crashed") -> None:
         """Mark a loaded model as unusable, for example after its server crashed, so that the model is unloaded. Idempotent."""
-        if self._core.lifecycle.lost(residency, self._clock(), Cause(reason, why)):
+        is_outdated_sleeper = residency.stage is Stage.ASLEEP and reason != "crashed"  # no request suffers
+        if self._core.lifecycle.lost(residency, self._clock(), Cause(reason, why)) and not is_outdated_sleeper:
             log.warning("model_lost", **log_fields(residency.replica), why=why)
         self._driver.dispatch()
 

@@ -189,7 +189,8 @@ class ModelSizer:
         if options.sizes.covering(0).is_paged:
             if self._may_sleep:
                 gpu_bytes = max([pool.capacity_bytes for pool in budget.pools[1:]], default=0)
-                residue_bytes = min(MAX_RESIDUES, len(unloaded)) * residue_on(gpu_bytes)
+                rivals = [name for name in unloaded if self._catalogue.get(name).options.get("sleep") is not False]
+                residue_bytes = min(MAX_RESIDUES, len(rivals)) * residue_on(gpu_bytes)
             unloaded |= self._wake_needs(replica.model)
             returning = self._returning(unloaded, shrinkable, now)
             idle = [each for each in shrinkable if each not in kept and self._is_idle(each, now)]
