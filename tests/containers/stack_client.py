@@ -27,7 +27,7 @@ DASHBOARDS = ("overview", "cache", "queues", "control")
 MAY_BE_EMPTY = {
     *("Firing alerts", "Gossip drops by reason", "Downloads", "Model memory by GPU", "Utilisation by GPU", "Agents' holds"),
     *("Failed requests by model", "Failed requests by reason", "Quota used by tenant", "Prompt cache misses by reason"),
-    *("Problems", "Problems by worker", "Restarts"),
+    *("Problems", "Problems by worker", "Restarts", "Wake time", "Failed sleep steps"),
     *("Queued requests by place", "Queued requests by model", "Queued requests by tenant", "Interrupted responses"),
 }
 _DRAIN_EACH_LINE = """
