@@ -15,14 +15,14 @@ DAY_S = 86_400.0
 
 
 class World:
-    def __init__(self, ram=100, load_s=None, parking=None):
-        self.ram, self.parking, self.now = ram, parking, 1.0
-        specs = [ModelSpec(name, "simulated", "published", 40, footprint=Footprint(1, 40, 0)) for name in "abcde"]
-        capacity = Capacity(ram + 100, 4, 16, pools=self.pools(100))
+    def __init__(self, ram=100, load_s=None, parking=None, gpus=1):
+        self.ram, self.parking, self.now, self.gpus = ram, parking, 1.0, gpus
+        specs = [ModelSpec(name, "simulated", "published", 40, footprint=Footprint(1, 40, 0)) for name in "abcdef"]
+        capacity = Capacity(ram + 100 * gpus, 4, 16, pools=self.pools(100))
         self.core = WorkerCore("w", Catalogue(specs), capacity, unmeasured_load_s=lambda spec: (load_s or {}).get(spec.name, 60.0))
 
     def pools(self, gpu):
-        return MemoryPool(HOST, self.ram), MemoryPool("gpu0", gpu)
+        return MemoryPool(HOST, self.ram), *[MemoryPool(f"gpu{number}", gpu) for number in range(self.gpus)]
 
     def settle(self):
         lifecycle = self.core.lifecycle
@@ -116,3 +116,16 @@ def test_only_a_plan_waits_for_a_named_victim_that_an_endless_request_holds(is_p
     world.core.lifecycle.review_memory(world.now + 10)
     world.settle()
     assert world.names(Stage.READY) == "ac"
+
+
+def test_a_wake_passes_one_that_waits_for_busy_models_on_another_gpu():
+    world = World(gpus=2)
+    world.visit("abcdef")
+    servers = list(world.core.cache.resident)
+    first, second = [each for each in servers if each.stage is Stage.ASLEEP]
+    assert first.cards != second.cards
+    for busy in [each for each in servers if each.stage is Stage.READY and each.cards == first.cards]:
+        world.begin(busy.model)
+    world.begin(first.model)
+    world.begin(second.model)
+    assert (first.stage, second.stage) == (Stage.ASLEEP, Stage.READY)

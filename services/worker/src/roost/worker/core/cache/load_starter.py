@@ -4,7 +4,7 @@ Loads do not starve. If evicting idle models cannot free enough memory for the h
 current requests (at most queue capacity + slots) and accept no more. The load at position n (from 0) thus gets its memory within n + 1
 rounds, each lasting at most one load plus those requests. New requests for a draining model join the end of the queue.
 A load for a higher priority overtakes the head of the queue, whose priority then rises by 1 for every `aging_s`.
-A load may pass those that wait for memory if it needs only other GPUs than they will get.
+A load or a wake may pass those that wait for memory if it needs only other GPUs than they will get.
 A load whose victim has an overdue request cannot begin anyway. Meanwhile the victim goes on serving, and other loads pass.
 
 Once requests have tenants, `FairLoads` reorders the queue between tenants and limits what each load may evict.
@@ -152,12 +152,16 @@ class LoadStarter:
         return likely + (() if resident is None else resident.cards)
 
     def _may_pass(self, load: Residency, passed: list[Residency]) -> bool:
-        if load.footprint is None or not load.footprint.gpus or load.replica in self._table.resident or load.urgency == BACKGROUND:
+        if load.footprint is None or not load.footprint.gpus or load.urgency == BACKGROUND:
+            return False
+        own = self._table.resident.get(load.replica)
+        if own is not None and (own.stage is not Stage.ASLEEP or not set(own.cards).isdisjoint(load.footprint.avoided)):
             return False
         if load.is_restart and self._table.siblings(load.replica):  # it may have to displace them
             return False
         fixed = [each for each in self._table.resident.values() if each.is_fixed]
-        return self._budget.lacks_only_gpus([each.holding for each in (*passed, load)]) and self._budget.fits_beside(load.holding, fixed)
+        needs = [needs_of(each, self._table.resident.get(each.replica)) for each in (*passed, load)]
+        return self._budget.lacks_only_gpus(needs) and self._budget.fits_beside(load.holding, fixed)
 
     def _siblings_in_the_way(self, load: Residency, now: float) -> tuple[Residency, ...]:
         """Return the replicas that a restart leaves no room for, as after a change of the entry or for a longer context."""
