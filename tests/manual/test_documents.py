@@ -33,7 +33,6 @@ WITH_COORDINATOR = [command for command in COMMANDS if re.match("roost (?!up |se
 CURL = [command for command in COMMANDS if command.startswith("curl ")]
 GRPCURL = [command for command in COMMANDS if command.startswith("grpcurl ")]
 type Running = tuple[subprocess.Popen[str], dict[str, str], list[str]]  # process, client environment, output lines
-FIRST_ANSWER_S = 300.0  # the first run prepares the model
 MODEL = "smollm2-135m-instruct"  # the model that the pages use
 needs_real_model = pytest.mark.skipif(
     shutil.which("make") is None or not (ROOT / ".venv").exists(), reason="needs make and this checkout's .venv"
@@ -43,9 +42,10 @@ needs_real_model = pytest.mark.skipif(
 def start_make_run(folder: Path) -> Running:
     """Start `make run` on free ports and wait until it has printed its example commands."""
     coordinator = free_port()
-    flags = f"--coordinator-port {coordinator} --base-worker-port {free_ports(4)} --base-metrics-port {free_ports(4)} --log-dir {folder}"
-    gateway = free_gateway_port()
-    flags += f" --gateway-port {gateway} --base-sidecar-port {free_ports(4)}"  # a Compose cluster may have the default ports
+    metrics = free_ports(104)  # the gateway's is 80 above the first, and the sidecars' are 100 above the workers'
+    flags = f"--coordinator-port {coordinator} --base-worker-port {free_ports(4)} --base-metrics-port {metrics} --log-dir {folder}"
+    gateway = free_gateway_port()  # other tests' clusters may have the default ports
+    flags += f" --gateway-port {gateway} --base-sidecar-port {free_ports(4)} --base-gossip-port {free_ports(4)}"
     environment = {**clean_environment(), "ROOST_COORDINATOR": f"127.0.0.1:{coordinator}", "GATEWAY": f"127.0.0.1:{gateway}"}
     process = subprocess.Popen(
         ["make", "run", f"UP_ARGS={flags}"],
@@ -59,7 +59,7 @@ def start_make_run(folder: Path) -> Running:
     assert process.stdout is not None
     printed: list[str] = []
     last_example = f" generate {MODEL} "
-    watchdog = threading.Timer(FIRST_ANSWER_S, process.kill)
+    watchdog = threading.Timer(HANG_TIMEOUT_S, process.kill)
     watchdog.start()
     for line in process.stdout:
         printed.append(line)
