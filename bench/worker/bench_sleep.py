@@ -5,8 +5,8 @@
     python bench/worker/bench_sleep.py --parts fleet [--fleet-swaps 200] [--start-s 30] [--seed 0]
 
 read: a whole wake of the plug-in over vLLM's own allocator, against the fastest of several plain reads of the same file in `--folder`.
-Like a wake, those fill the page cache. O_DIRECT does not, and is only shown. Without a GPU, CUDA is a stand-in whose mapping, copies and
-checksums take no time, and PyTorch and vLLM are those that .ci/run installs. A virtual machine's disk may be its host's cache.
+From the disk, those include O_DIRECT, and a wake fills the page cache afterwards. Without a GPU, CUDA is a stand-in whose mapping, copies
+and checksums take no time, and PyTorch and vLLM are those that .ci/run installs. A virtual machine's disk may be its host's cache.
 
 swap: `roost serve` with 2 stand-in servers on a stand-in GPU that holds one. A swap's request takes this much longer than one to a model
 that is awake. That includes the stand-in's own sleep and wake, and a first sleep and wake of each server is left out.
@@ -54,8 +54,8 @@ def compare_reads(flags: argparse.Namespace) -> bool:
         wake = f"sleep {row['sleep_s']:.3f} s, wake {row['wake_s']:.3f} s ({row['bytes'] / row['wake_s'] / 1e9:.1f} GB/s)"
         plain = f"plain read {row['plain_s']:.3f} s ({row['how']})"
         print(f"  {row['setting']:7} {row['tier']:10}  {wake}, {plain}: {row['plain_s'] / row['wake_s']:.2f} times its speed")
-        if row["direct_s"]:
-            print(f"{'':22}with O_DIRECT {row['direct_s']:.3f} s: {row['direct_s'] / row['wake_s']:.2f} times its speed")
+        if row["tier"] == "disk":
+            print(f"{'':22}the file is in the page cache {row['refill_s']:.3f} s after the wake")
     return all(row["plain_s"] / row["wake_s"] >= REQUIRED_READ_RATIO for row in rows)
 
 

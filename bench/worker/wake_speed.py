@@ -67,9 +67,8 @@ def measure(backend: Any, path: Path, rounds: int, *, is_cached: bool) -> dict[s
             if not is_cached:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
-    sleeps, wakes = [], []
+    sleeps, wakes, refills = [], [], []
     plain: dict[str, list[float]] = {}
-    direct: dict[str, list[float]] = {}
     for _ in range(rounds):
         began_at = time.perf_counter()
         backend.suspend()
@@ -77,16 +76,20 @@ def measure(backend: Any, path: Path, rounds: int, *, is_cached: bool) -> dict[s
         prepare()
         began_at = time.perf_counter()
         backend.resume(None)
-        wakes.append(time.perf_counter() - began_at)
+        woken_at = time.perf_counter()
+        wakes.append(woken_at - began_at)
+        while backend.weights.is_caching:
+            time.sleep(0.01)
+        refills.append(time.perf_counter() - woken_at)
         for threads, call_mib in dict.fromkeys(PLAIN_READS):
             for flags in (0,) if is_cached else (0, os.O_DIRECT):
                 prepare()
                 with suppress(OSError):  # not every file system reads directly
                     seconds = read_plainly(path, threads, call_mib * MIB, flags)
-                    (direct if flags else plain).setdefault(f"{threads} x {call_mib} MiB", []).append(seconds)
+                    plain.setdefault(f"{threads} x {call_mib} MiB{', O_DIRECT' if flags else ''}", []).append(seconds)
     plain_s, how = min((statistics.median(times), how) for how, times in plain.items())
-    direct_s = min(map(statistics.median, direct.values()), default=0.0)
-    return {"sleep_s": statistics.median(sleeps), "wake_s": statistics.median(wakes), "plain_s": plain_s, "how": how, "direct_s": direct_s}
+    medians = {"sleep_s": statistics.median(sleeps), "wake_s": statistics.median(wakes), "refill_s": statistics.median(refills)}
+    return {**medians, "plain_s": plain_s, "how": how}
 
 
 def main() -> None:
