@@ -102,6 +102,20 @@ async def test_a_step_that_gave_another_text_is_not_used_again_until_the_server_
     assert (await load(server)).can_write_weights
 
 
+@pytest.mark.parametrize("has_worked", [False, True])
+async def test_a_wake_fails_once_its_engine_has_died_which_rules_out_only_a_step_that_never_worked(tmp_path, load, has_worked):
+    server = WeightsServer(tmp_path, "a")
+    model = await load(server)
+    if has_worked:
+        await model.sleep(to_file=True)
+        await model.wake()
+    await model.sleep(to_file=True)
+    server.fault("dead_engine")
+    with pytest.raises(EngineFailed):
+        await model.wake()
+    assert model.can_write_weights == has_worked
+
+
 async def test_a_file_that_was_deleted_for_a_download_is_written_again_by_the_next_sleep(tmp_path, load):
     server = WeightsServer(tmp_path, "a")
     model = await load(server)

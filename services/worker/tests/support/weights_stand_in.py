@@ -66,7 +66,10 @@ def sleep(_):
 
 
 def wake(_):
-    if has("hung_wake"):
+    if has("dead_engine"):  # vLLM then stops listening, and waits for this call
+        listener.shutdown()
+        listener.socket.close()
+    if has("hung_wake") or has("dead_engine"):
         threading.Event().wait()
     worker.sleep_mode_backend.resume(None)
     if has("wrong_wake"):  # outside the weights, so no checksum shows it
@@ -122,4 +125,6 @@ with (FOLDER / "starts").open("a") as starts:
     starts.write(f"{os.getpid()}\n")
 if has("start_s"):
     time.sleep(float((FOLDER / "start_s").read_text()))
-listen(Handler).serve_forever()
+listener = listen(Handler)
+listener.serve_forever()
+threading.Event().wait()
