@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import sys
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -19,7 +20,7 @@ from roost.cluster.replica import Replica
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.core import time_estimates
 from roost.worker.engines.command import startup
-from roost.worker.engines.command.vllm import spares
+from roost.worker.engines.command.vllm import spare_child, spares
 
 
 @pytest.fixture(autouse=True)
@@ -292,3 +293,9 @@ async def test_on_several_gpus_the_spare_is_prepared_for_the_gpu_of_the_model_th
         busy.cancel()
         server = await loading
         assert (server["pid"], server["env"]["STAND_IN_IMPORTED_FOR"]) == (pid, first[0])
+
+
+@pytest.mark.parametrize(("status", "is_initialised"), [(0, True), (3, False)])
+def test_a_spare_asks_a_loaded_driver_whether_the_imports_have_initialised_it(monkeypatch, status, is_initialised):
+    monkeypatch.setattr(spare_child.ctypes, "CDLL", lambda *_: SimpleNamespace(cuDeviceGetCount=lambda _: status))
+    assert spare_child.has_initialised_cuda() == is_initialised

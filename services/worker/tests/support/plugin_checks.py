@@ -1,11 +1,8 @@
 """Check the sleep plug-in in one process of vLLM's Python: `plugin_checks.py SITE FOLDER`. It exits with 0 if all hold."""
 
-import errno
-import fcntl
 import os
 import random
 import sys
-from pathlib import Path
 
 import torch
 from stand_in_cuda import StandInCuda, new_worker
@@ -70,40 +67,8 @@ def a_wake_restores_whatever_changed_and_whenever():
         if turn == 1:
             memories.append(cuda.allocate("weights", 2 * MIB))
             memories[-1][:5] = b"later"
-    return memories
-
-
-def a_wake_from_the_disk_leaves_the_file_in_the_page_cache(memories):
-    """That holds also if O_DIRECT fails. Half of the file is on the disk."""
-    link = next(link for link in Path("/proc/self/fd").iterdir() if os.path.realpath(link).startswith(f"{sys.argv[2]}/"))
-    expected, read = [bytes(memory) for memory in memories], os.preadv
-    direct_reads = []
-
-    def refuse_direct(descriptor, buffers, offset):
-        if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_DIRECT:
-            direct_reads.append(offset)
-            raise OSError(errno.EFAULT, "Bad address")
-        return read(descriptor, buffers, offset)
-
-    for first_read in (read, refuse_direct):
-        backend.suspend()
-        with link.open("rb") as file:
-            os.fsync(file.fileno())
-            os.posix_fadvise(file.fileno(), 40 * MIB, 0, os.POSIX_FADV_DONTNEED)
-        descriptors = set(Path("/proc/self/fd").iterdir())
-        os.preadv = first_read
-        backend.resume(None)
-        assert [bytes(memory) for memory in memories] == expected
-        assert set(Path("/proc/self/fd").iterdir()) == descriptors
-        while backend.weights.is_caching:
-            os.sched_yield()
-        direct_reads.clear()
-        os.preadv = refuse_direct
-        backend.suspend()
-        backend.resume(None)
-        assert not direct_reads
 
 
 checksums_show_flips_and_moves()
 batches_do_not_change_checksums()
-a_wake_from_the_disk_leaves_the_file_in_the_page_cache(a_wake_restores_whatever_changed_and_whenever())
+a_wake_restores_whatever_changed_and_whenever()

@@ -103,13 +103,8 @@ class StandInCuda:
                 _current.stream.pending.append(lambda: copy(target, source))
             return target
 
-        def allocate(*size, device=None, pin_memory=False, **options):
-            if pin_memory:  # it consists of whole pages, which O_DIRECT needs
-                return torch.frombuffer(mmap.mmap(-1, *size), **options)
-            return empty(*size, **options)
-
         torch.set_num_threads(1)
-        torch.empty = allocate
+        torch.empty = lambda *size, device=None, pin_memory=False, **options: empty(*size, **options)  # noqa: PLW0108
         torch.as_tensor = view
         torch.Tensor.to = lambda tensor, target: tensor if isinstance(target, torch.device) else to(tensor, target)
         torch.Tensor.copy_ = copy_later

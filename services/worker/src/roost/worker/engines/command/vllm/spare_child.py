@@ -11,6 +11,7 @@ those modules that the installed version has. If the imports or a start from the
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import gc
 import json
 import os
@@ -34,7 +35,9 @@ _MODULES = (
     "vllm.model_executor.models.llama",  # imports the layers that most architectures use
     "transformers.models.auto.tokenization_auto",
 )
-_GPU_FILES = ("/dev/nvidia-uvm", "/dev/kfd")  # CUDA and ROCm open these when they initialise. NVML does not
+_ROCM_FILE = "/dev/kfd"  # ROCm opens it when it initialises
+_CUDA_LIBRARY = "libcuda.so.1"
+_CUDA_NOT_INITIALISED = 3
 _NEEDS_SPAWN = (
     "whisper",
     "torch_shm",
@@ -75,7 +78,16 @@ def has_touched_gpu() -> bool:
     for link in Path("/proc/self/fd").glob("*"):
         with contextlib.suppress(OSError):
             opened.append(str(link.readlink()))
-    return bool(import_module("torch").cuda.is_initialized()) or any(name in _GPU_FILES for name in opened)
+    return bool(import_module("torch").cuda.is_initialized()) or _ROCM_FILE in opened or has_initialised_cuda()
+
+
+def has_initialised_cuda() -> bool:
+    """Ask the driver, if it is loaded. Its open files say nothing, since PyTorch's count of the GPUs through NVML opens them too."""
+    try:
+        driver = ctypes.CDLL(_CUDA_LIBRARY, os.RTLD_NOLOAD)
+    except OSError:
+        return False
+    return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) != _CUDA_NOT_INITIALISED)
 
 
 def allow_fork(arguments: list[str], *, has_own_method: bool) -> None:

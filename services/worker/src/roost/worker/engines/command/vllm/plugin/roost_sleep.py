@@ -4,7 +4,6 @@
 2. It writes the chunks that still have those checksums to a file without a name. So the file holds nothing that a request has touched.
 3. A sleep takes the checksums again, and copies the chunks that have changed, such as an adapter's, to RAM.
 4. A wake reads all chunks with many threads while it maps them, and compares the checksums with those of the sleep.
-5. It reads past the page cache what that lacks, which is faster. After the wake, one thread reads those chunks into the page cache.
 
 vLLM keeps its other pools in RAM, as it does the weights until the worker asks for the file.
 This runs in each GPU's process, in vLLM's own Python, which may be older and lacks Roost.
@@ -12,9 +11,7 @@ This runs in each GPU's process, in vLLM's own Python, which may be older and la
 
 from __future__ import annotations
 
-import ctypes
 import itertools
-import mmap
 import os
 import queue
 import shutil
@@ -22,7 +19,7 @@ import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import IO, TYPE_CHECKING, Any
@@ -32,7 +29,7 @@ from vllm.device_allocator.sleep_mode_backend import CuMemBackend, SleepModeBack
 from vllm.logger import init_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
 THREADS = 16  # that read for each GPU, if it has as many cores to itself. Each pins 2 chunks of RAM
 MIN_THREADS = 4  # even with fewer cores, to keep a disk busy
@@ -109,66 +106,6 @@ class Lane:
         self.memories = [memoryview(buffer.numpy()) for buffer in self.buffers]
 
 
-class FileReader:
-    """Reads chunks for the threads of one wake: from the page cache, or else with O_DIRECT. `uncached` lists the latter."""
-
-    def __init__(self, descriptor: int) -> None:
-        self.uncached: list[Chunk] = []
-        self._descriptor = descriptor
-        self._direct: int | None = None
-        self._address = 0  # of a mapping that is never touched, and only shows which pages are cached
-        self._libc = ctypes.PyDLL(None)  # keeps the GIL, which takes longer to get back than mincore runs
-        self._resources = ExitStack()
-        with suppress(OSError, ValueError):  # not every file system has O_DIRECT, and an empty file cannot be mapped
-            mapping = self._resources.enter_context(mmap.mmap(descriptor, 0))
-            self._address = ctypes.addressof(ctypes.c_char.from_buffer(mapping))
-            self._direct = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_DIRECT)
-            self._resources.callback(os.close, self._direct)
-
-    def read(self, chunk: Chunk, memory: memoryview) -> None:
-        direct = self._direct
-        if direct is not None and not self._is_cached(chunk):
-            try:
-                _read_all(direct, memory, chunk.offset)
-            except OSError:  # not all pinned memory suits O_DIRECT. If the disk is at fault, the next read fails too
-                self._direct = None
-            else:
-                self.uncached.append(chunk)
-                return
-        _read_all(self._descriptor, memory, chunk.offset)
-
-    def _is_cached(self, chunk: Chunk) -> bool:
-        """Judge by the chunk's first page. A wrong guess costs only time."""
-        state = ctypes.c_ubyte()
-        has_failed = self._libc.mincore(ctypes.c_void_p(self._address + chunk.offset), ctypes.c_size_t(1), ctypes.byref(state))
-        return bool(has_failed or state.value & 1)
-
-    def close(self) -> None:
-        self._resources.close()
-
-
-class BackgroundJob:
-    """Runs one function at a time in a thread. The function must return soon after `must_stop` is set."""
-
-    def __init__(self) -> None:
-        self.must_stop = threading.Event()
-        self._thread: threading.Thread | None = None
-
-    @property
-    def is_running(self) -> bool:
-        return self._thread is not None and self._thread.is_alive()
-
-    def start(self, function: Callable[[], None]) -> None:
-        self._thread = threading.Thread(target=function, name="roost-sleep", daemon=True)
-        self._thread.start()
-
-    def stop(self) -> None:
-        if self._thread is not None:
-            self.must_stop.set()
-            self._thread.join()
-            self.must_stop.clear()
-
-
 class SavedWeights:
     """Saves and restores the `weights` pool of one GPU. Create it before the server's first request."""
 
@@ -181,8 +118,8 @@ class SavedWeights:
         self._allocations: dict[tuple[int, int], tuple[torch.Tensor, list[Chunk]]] = {}  # by address and size
         self._file: IO[bytes] | None = None
         self._lanes: list[Lane] = []
-        self._writer = BackgroundJob()
-        self._cacher = BackgroundJob()
+        self._writer: threading.Thread | None = None
+        self._must_stop = threading.Event()
         self._size_bytes = 0
         torch.cuda.synchronize()
         self._find_allocations()
@@ -192,11 +129,7 @@ class SavedWeights:
 
     @property
     def is_writing(self) -> bool:
-        return self._writer.is_running
-
-    @property
-    def is_caching(self) -> bool:
-        return self._cacher.is_running
+        return self._writer is not None and self._writer.is_alive()
 
     def _chunks(self) -> list[Chunk]:
         return [chunk for _, chunks in self._allocations.values() for chunk in chunks]
@@ -239,7 +172,8 @@ class SavedWeights:
     def begin_writing(self) -> None:
         """Write the file in the background."""
         if not (self.is_writing or self.error):
-            self._writer.start(self._write_in_background)
+            self._writer = threading.Thread(target=self._write_in_background, name="roost-sleep", daemon=True)
+            self._writer.start()
 
     def _write_in_background(self) -> None:
         try:
@@ -250,6 +184,12 @@ class SavedWeights:
             self._close_file()
         except RuntimeError as error:  # such as a full GPU, which a sleep no longer has
             log.info("The next sleep will write the rest of the weights: %s", error)
+
+    def _stop_writing(self) -> None:
+        if self._writer is not None:
+            self._must_stop.set()
+            self._writer.join()
+            self._must_stop.clear()
 
     def _write(self, chunks: Sequence[Chunk]) -> None:
         """Write those of the chunks that the file lacks, and that still have their first bytes. Raises OSError."""
@@ -264,7 +204,7 @@ class SavedWeights:
             # The model may change a chunk at any moment. So it is a copy that is checked, and then written.
             staging = torch.empty(CHUNK_BYTES, dtype=torch.uint8, device=self._device)
             for chunk in missing:
-                if self._writer.must_stop.is_set():
+                if self._must_stop.is_set():
                     break
                 copy = staging[: chunk.size_bytes].copy_(chunk.view)
                 if self._checksums.of([copy]) == chunk.first_sums:
@@ -284,7 +224,6 @@ class SavedWeights:
         return self._file.fileno()
 
     def _close_file(self) -> None:
-        self._cacher.stop()
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -293,12 +232,12 @@ class SavedWeights:
 
     def remove(self) -> None:
         """Give the file's space back. The weights must be on the GPU."""
-        self._writer.stop()
+        self._stop_writing()
         self._close_file()
 
     def save(self) -> None:
         """Make sure that the file or RAM has every chunk as it is now. The GPU must be idle. Raises OSError."""
-        self._writer.stop()
+        self._stop_writing()
         began_at = time.perf_counter()
         self._find_allocations()
         measured = self._measure()
@@ -323,9 +262,8 @@ class SavedWeights:
         """Map the weights, and read them while the caller wakes the other pools. Raises RuntimeError if they are not as they were."""
         began_at = time.perf_counter()
         mapped: queue.SimpleQueue[Chunk | None] = queue.SimpleQueue()
-        self._cacher.stop()
-        with closing(FileReader(self._open_file())) as file, ThreadPoolExecutor(len(self._lanes)) as threads:
-            readers = [threads.submit(self._read, file, lane, mapped) for lane in self._lanes]
+        with ThreadPoolExecutor(len(self._lanes)) as threads:
+            readers = [threads.submit(self._read, lane, mapped) for lane in self._lanes]
             try:
                 for (address, _), (_, chunks) in self._allocations.items():
                     self._map(self._allocator.pointer_to_data[address])
@@ -345,32 +283,20 @@ class SavedWeights:
         if wrong:
             raise RuntimeError(f"{len(wrong)} chunks of the weights have another checksum than before the sleep")
         log.info(
-            "Restored %.2f GB of weights, %.2f GB from disk: read %.3f s (meanwhile: map %.3f s, other pools %.3f s), checksum %.3f s.",
+            "Restored %.2f GB of weights: read %.3f s (meanwhile: map %.3f s, other pools %.3f s), checksum %.3f s.",
             self._size_bytes / 1e9,
-            sum(chunk.size_bytes for chunk in file.uncached) / 1e9,
             read_at - began_at,
             mapped_at - began_at,
             woken_at - mapped_at,
             time.perf_counter() - read_at,
         )
-        if file.uncached:
-            self._cacher.start(lambda: self._cache(file.uncached))
-
-    def _cache(self, chunks: Sequence[Chunk]) -> None:
-        """Read chunks into the page cache, for the next wake. This needs no GPU, so it goes on during a sleep."""
-        descriptor, memory = self._open_file(), memoryview(bytearray(CHUNK_BYTES))
-        with suppress(OSError):  # the next wake reports it
-            for chunk in sorted(chunks, key=lambda each: each.offset):
-                if self._cacher.must_stop.is_set():
-                    break
-                _read_all(descriptor, memory[: chunk.size_bytes], chunk.offset)
 
     def _map(self, data: Any) -> None:
         _mapper_of(self._allocator)(data.handle)
         data.is_asleep = False
 
-    def _read(self, file: FileReader, lane: Lane, mapped: queue.SimpleQueue[Chunk | None]) -> None:
-        turn = 0
+    def _read(self, lane: Lane, mapped: queue.SimpleQueue[Chunk | None]) -> None:
+        descriptor, turn = self._open_file(), 0
         with self._on(lane):
             while (chunk := mapped.get()) is not None:
                 source = chunk.in_ram
@@ -378,7 +304,7 @@ class SavedWeights:
                     source, memory = lane.buffers[turn], lane.memories[turn]
                     if chunk.size_bytes < CHUNK_BYTES:
                         source, memory = source[: chunk.size_bytes], memory[: chunk.size_bytes]
-                    file.read(chunk, memory)
+                    _read_all(descriptor, memory, chunk.offset)
                     lane.stream.synchronize()  # the other buffer's copy ran during this read, and that buffer is next
                     turn = 1 - turn
                 chunk.view.copy_(source, non_blocking=True)
