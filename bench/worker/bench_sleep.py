@@ -1,12 +1,11 @@
 """Measure how fast a wake reads its file, and how much time Roost adds to a swap. Exit with 1 if a part misses its requirement.
 
     python bench/worker/bench_sleep.py [--parts read,swap] [--gb 2] [--rounds 3] [--swaps 20] [--folder .] [--python VLLM_PYTHON]
-    python bench/worker/bench_sleep.py --parts read --gb 16 --settings 8:8 16:8 16:4     # THREADS:CHUNK_MIB of the plug-in
     python bench/worker/bench_sleep.py --parts fleet [--fleet-swaps 200] [--start-s 30] [--seed 0]
 
 read: a whole wake of the plug-in over vLLM's own allocator, against the fastest of several plain reads of the same file in `--folder`.
-From the disk, those include O_DIRECT, and a wake fills the page cache afterwards. Without a GPU, CUDA is a stand-in whose mapping, copies
-and checksums take no time, and PyTorch and vLLM are those that .ci/run installs. A virtual machine's disk may be its host's cache.
+From the disk, those include O_DIRECT. Without a GPU, CUDA is a stand-in whose mapping, copies and checksums take no time, and PyTorch and
+vLLM are those that .ci/run installs. A virtual machine's disk may be its host's cache.
 
 swap: `roost serve` with 2 stand-in servers on a stand-in GPU that holds one. A swap's request takes this much longer than one to a model
 that is awake. That includes the stand-in's own sleep and wake, and a first sleep and wake of each server is left out.
@@ -43,9 +42,9 @@ FLEET_MODELS, PROMPTS = 12, ("hello", "goodbye")
 
 
 def compare_reads(flags: argparse.Namespace) -> bool:
-    """Print a row for each setting and tier, and return whether all meet the requirement."""
+    """Print a row for each tier, and return whether all meet the requirement."""
     with tempfile.TemporaryDirectory(dir=flags.folder.resolve()) as folder:
-        arguments = [NEWEST_SITE, folder, str(flags.gb), str(flags.rounds), *flags.settings]
+        arguments = [NEWEST_SITE, folder, str(flags.gb), str(flags.rounds)]
         command = [flags.python, Path(__file__).with_name("wake_speed.py"), *arguments]
         output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
     rows = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
@@ -53,9 +52,7 @@ def compare_reads(flags: argparse.Namespace) -> bool:
     for row in rows:
         wake = f"sleep {row['sleep_s']:.3f} s, wake {row['wake_s']:.3f} s ({row['bytes'] / row['wake_s'] / 1e9:.1f} GB/s)"
         plain = f"plain read {row['plain_s']:.3f} s ({row['how']})"
-        print(f"  {row['setting']:7} {row['tier']:10}  {wake}, {plain}: {row['plain_s'] / row['wake_s']:.2f} times its speed")
-        if row["tier"] == "disk":
-            print(f"{'':22}the file is in the page cache {row['refill_s']:.3f} s after the wake")
+        print(f"  {row['tier']:10}  {wake}, {plain}: {row['plain_s'] / row['wake_s']:.2f} times its speed")
     return all(row["plain_s"] / row["wake_s"] >= REQUIRED_READ_RATIO for row in rows)
 
 
@@ -156,7 +153,6 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--folder", type=Path, default=Path())
     parser.add_argument("--python", default=PYTHON)
-    parser.add_argument("--settings", nargs="*", default=[])
     flags, results = parser.parse_args(), []
     if "read" in flags.parts:
         results.append(compare_reads(flags))

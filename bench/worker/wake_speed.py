@@ -1,6 +1,6 @@
-"""The part of bench_sleep.py that runs in vLLM's Python: `wake_speed.py SITE FOLDER GB ROUNDS [THREADS:CHUNK_MIB...]`.
+"""The part of bench_sleep.py that runs in vLLM's Python: `wake_speed.py SITE FOLDER GB ROUNDS`.
 
-It prints a line of JSON for each setting of the plug-in and each tier. With a GPU, it uses that and the installed vLLM, and SITE is unused.
+It prints a line of JSON for each tier. With a GPU, it uses that and the installed vLLM, and SITE is unused.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def measure(backend: Any, path: Path, rounds: int, *, is_cached: bool) -> dict[s
             if not is_cached:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
-    sleeps, wakes, refills = [], [], []
+    sleeps, wakes = [], []
     plain: dict[str, list[float]] = {}
     for _ in range(rounds):
         began_at = time.perf_counter()
@@ -76,11 +76,7 @@ def measure(backend: Any, path: Path, rounds: int, *, is_cached: bool) -> dict[s
         prepare()
         began_at = time.perf_counter()
         backend.resume(None)
-        woken_at = time.perf_counter()
-        wakes.append(woken_at - began_at)
-        while backend.weights.is_caching:
-            time.sleep(0.01)
-        refills.append(time.perf_counter() - woken_at)
+        wakes.append(time.perf_counter() - began_at)
         for threads, call_mib in dict.fromkeys(PLAIN_READS):
             for flags in (0,) if is_cached else (0, os.O_DIRECT):
                 prepare()
@@ -88,28 +84,21 @@ def measure(backend: Any, path: Path, rounds: int, *, is_cached: bool) -> dict[s
                     seconds = read_plainly(path, threads, call_mib * MIB, flags)
                     plain.setdefault(f"{threads} x {call_mib} MiB{', O_DIRECT' if flags else ''}", []).append(seconds)
     plain_s, how = min((statistics.median(times), how) for how, times in plain.items())
-    medians = {"sleep_s": statistics.median(sleeps), "wake_s": statistics.median(wakes), "refill_s": statistics.median(refills)}
-    return {**medians, "plain_s": plain_s, "how": how}
+    return {"sleep_s": statistics.median(sleeps), "wake_s": statistics.median(wakes), "plain_s": plain_s, "how": how}
 
 
 def main() -> None:
-    site, folder, size_gb, rounds, *settings = sys.argv[1:]
-    count = max(1, round(float(size_gb) * 1e9 / ALLOCATION_BYTES))
-    plugin, _kept = allocate(site, count)
-    for setting in settings or ["default"]:
-        if setting != "default":
-            plugin.THREADS, chunk_mib = map(int, setting.split(":"))
-            plugin.CHUNK_BYTES, plugin.MIN_THREADS = chunk_mib * MIB, plugin.THREADS
-        backend = plugin.FileBackend()
-        backend.obey("open", folder)
-        backend.obey("file", "")
-        backend.suspend()
-        backend.resume(None)
-        path = next(link for link in Path("/proc/self/fd").iterdir() if os.path.realpath(link).startswith(f"{folder}/"))
-        facts = {"setting": setting, "bytes": path.stat().st_size, "has_gpu": torch.cuda.is_available()}
-        for tier in ("page cache", "disk"):
-            print(json.dumps(facts | {"tier": tier} | measure(backend, path, int(rounds), is_cached=tier != "disk")), flush=True)
-        backend.obey("ram", "")
+    site, folder, size_gb, rounds = sys.argv[1:]
+    plugin, _kept = allocate(site, max(1, round(float(size_gb) * 1e9 / ALLOCATION_BYTES)))
+    backend = plugin.FileBackend()
+    backend.obey("open", folder)
+    backend.obey("file", "")
+    backend.suspend()
+    backend.resume(None)
+    path = next(link for link in Path("/proc/self/fd").iterdir() if os.path.realpath(link).startswith(f"{folder}/"))
+    facts = {"bytes": path.stat().st_size, "has_gpu": torch.cuda.is_available()}
+    for tier in ("page cache", "disk"):
+        print(json.dumps(facts | {"tier": tier} | measure(backend, path, int(rounds), is_cached=tier != "disk")), flush=True)
 
 
 if __name__ == "__main__":

@@ -31,10 +31,12 @@ from vllm.logger import init_logger
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-THREADS = 16  # that read for each GPU, if it has as many cores to itself. Each pins 2 chunks of RAM
-MIN_THREADS = 4  # even with fewer cores, to keep a disk busy
+THREADS = 12  # that read for each GPU, if it has as many cores to itself. Each pins 2 chunks of RAM
+MIN_THREADS = 2
 BLOCK_BYTES = 2 * 2**20  # has one checksum. PyTorch allocates multiples of it
-CHUNK_BYTES = 2 * BLOCK_BYTES  # is read and copied at once. A small one stays in the CPU's cache, but each costs time under the GIL
+# A chunk is read and copied at once. A small one stays in the CPU's cache, but each costs time under the GIL, which all threads share.
+THREADS_PER_CHUNK_BLOCK = 3
+RUN_BYTES = 64 * 2**20  # one thread reads that many in a row, so that the kernel reads ahead
 BATCH_BLOCKS = 256  # whose checksums are computed together, in about 16 MB of GPU memory
 FREE_DISK_BYTES = 2**30  # that the file must leave
 
@@ -100,9 +102,9 @@ class Checksums:
 class Lane:
     """One thread's CUDA stream and its 2 pinned buffers. It reads into one while the GPU copies from the other."""
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, chunk_bytes: int) -> None:
         self.stream = torch.cuda.Stream(device)
-        self.buffers = [_pinned(CHUNK_BYTES) for _ in range(2)]
+        self.buffers = [_pinned(chunk_bytes) for _ in range(2)]
         self.memories = [memoryview(buffer.numpy()) for buffer in self.buffers]
 
 
@@ -115,6 +117,8 @@ class SavedWeights:
         self._folder = folder
         self._device = torch.device("cuda", torch.cuda.current_device())
         self._checksums = Checksums(self._device)
+        self._threads = min(THREADS, max(MIN_THREADS, len(os.sched_getaffinity(0)) // torch.cuda.device_count()))
+        self._chunk_bytes = max(1, self._threads // THREADS_PER_CHUNK_BLOCK) * BLOCK_BYTES
         self._allocations: dict[tuple[int, int], tuple[torch.Tensor, list[Chunk]]] = {}  # by address and size
         self._file: IO[bytes] | None = None
         self._lanes: list[Lane] = []
@@ -146,7 +150,7 @@ class SavedWeights:
         view = torch.as_tensor(SimpleNamespace(__cuda_array_interface__=interface), device=self._device)
         if view.data_ptr() != address or size_bytes % BLOCK_BYTES:
             raise RuntimeError(f"an allocation of {size_bytes} bytes cannot be viewed as blocks")
-        return view, [Chunk(part, len(part)) for part in view.split(CHUNK_BYTES)]
+        return view, [Chunk(part, len(part)) for part in view.split(self._chunk_bytes)]
 
     def _measure(self) -> list[tuple[Chunk, list[int]]]:
         """Return each chunk with its present checksums."""
@@ -164,10 +168,8 @@ class SavedWeights:
                 lane.stream.synchronize()
 
     def _add_lanes(self) -> None:
-        cores = len(os.sched_getaffinity(0)) // torch.cuda.device_count()
-        count = min(THREADS, max(MIN_THREADS, cores), len(self._chunks()))
-        while len(self._lanes) < max(1, count):
-            self._lanes.append(Lane(self._device))
+        while len(self._lanes) < max(1, min(self._threads, len(self._chunks()))):
+            self._lanes.append(Lane(self._device, self._chunk_bytes))
 
     def begin_writing(self) -> None:
         """Write the file in the background."""
@@ -202,7 +204,7 @@ class SavedWeights:
         lane = self._lanes[0]
         with self._on(lane):
             # The model may change a chunk at any moment. So it is a copy that is checked, and then written.
-            staging = torch.empty(CHUNK_BYTES, dtype=torch.uint8, device=self._device)
+            staging = torch.empty(self._chunk_bytes, dtype=torch.uint8, device=self._device)
             for chunk in missing:
                 if self._must_stop.is_set():
                     break
@@ -261,14 +263,15 @@ class SavedWeights:
     def restoring(self) -> Iterator[None]:
         """Map the weights, and read them while the caller wakes the other pools. Raises RuntimeError if they are not as they were."""
         began_at = time.perf_counter()
-        mapped: queue.SimpleQueue[Chunk | None] = queue.SimpleQueue()
+        mapped: queue.SimpleQueue[list[Chunk] | None] = queue.SimpleQueue()
+        run_chunks = RUN_BYTES // self._chunk_bytes
         with ThreadPoolExecutor(len(self._lanes)) as threads:
             readers = [threads.submit(self._read, lane, mapped) for lane in self._lanes]
             try:
                 for (address, _), (_, chunks) in self._allocations.items():
                     self._map(self._allocator.pointer_to_data[address])
-                    for chunk in chunks:
-                        mapped.put(chunk)
+                    for first in range(0, len(chunks), run_chunks):
+                        mapped.put(chunks[first : first + run_chunks])
                     time.sleep(0)  # mapping holds the GIL, which the readers need
             finally:
                 for _ in readers:
@@ -295,16 +298,17 @@ class SavedWeights:
         _mapper_of(self._allocator)(data.handle)
         data.is_asleep = False
 
-    def _read(self, lane: Lane, mapped: queue.SimpleQueue[Chunk | None]) -> None:
-        descriptor, turn = self._open_file(), 0
-        with self._on(lane):
-            while (chunk := mapped.get()) is not None:
+    def _read(self, lane: Lane, mapped: queue.SimpleQueue[list[Chunk] | None]) -> None:
+        turn = 0
+        # The kernel tracks its read-ahead for each open file, so the threads must not share one.
+        with self._on(lane), open(f"/proc/self/fd/{self._open_file()}", "rb", buffering=0) as file:  # noqa: PTH123
+            for chunk in itertools.chain.from_iterable(iter(mapped.get, None)):
                 source = chunk.in_ram
                 if source is None:
                     source, memory = lane.buffers[turn], lane.memories[turn]
-                    if chunk.size_bytes < CHUNK_BYTES:
+                    if chunk.size_bytes < self._chunk_bytes:
                         source, memory = source[: chunk.size_bytes], memory[: chunk.size_bytes]
-                    _read_all(descriptor, memory, chunk.offset)
+                    _read_all(file.fileno(), memory, chunk.offset)
                     lane.stream.synchronize()  # the other buffer's copy ran during this read, and that buffer is next
                     turn = 1 - turn
                 chunk.view.copy_(source, non_blocking=True)
