@@ -31,6 +31,7 @@ def network(tmp_path):
         yield Network(tmp_path, cleanup)
 
 
+@pytest.mark.sweep(0)
 def test_two_homes_with_one_private_address_serve_and_survive_restarts(network):
     """As in GPUStack #4131 and Ray #45179: the workers register, and nothing can call them."""
     homes = [network.behind_nat(name, f"10.77.1.{30 + number}") for number, name in enumerate(("a", "b"))]

@@ -346,6 +346,7 @@ def fleet():
 
 
 @NEEDS_POSTGRES
+@pytest.mark.sweep(0)
 def test_no_change_takes_a_fleets_model_down(fleet):
     fleet.set_up()
     wait_until(fleet.has_replicas)

@@ -119,6 +119,7 @@ def test_python_stubs_from_the_one_file_finish_a_schema_and_a_tool_loop(served):
     assert run(folder, sys.executable, "-c", OWN_STUBS, address) == f"Paris\n{WEATHER}"
 
 
+@pytest.mark.sweep(0)
 def test_the_node_example_prints_its_output(served):
     need("node", "npm")
     run(served[0], *NPM_INSTALL, "@grpc/grpc-js", "@grpc/proto-loader")
