@@ -18,6 +18,7 @@ class _Crashes:
     count: int
     retry_at: float
     why: str
+    has_served: bool
 
 
 class CrashBackoff:
@@ -26,12 +27,14 @@ class CrashBackoff:
     def __init__(self) -> None:
         self._crashes: dict[Replica, _Crashes] = {}
 
-    def crashed(self, spec: ModelSpec, why: str, now: float, *, ran_s: float = 0.0) -> None:
-        """Record a failed start, or a crash `ran_s` seconds after the server became ready."""
+    def crashed(self, spec: ModelSpec, why: str, now: float, *, ran_s: float = 0.0, has_served: bool = False) -> None:
+        """Record a failed start, or a crash `ran_s` seconds after the server became ready. One that has served ends a row of the former."""
         before = self._crashes.pop(spec.as_replica, None)
-        count = 1 if before is None or before.settings != _start_of(spec) or ran_s >= STABLE_S else before.count + 1
+        count = 1
+        if before is not None and before.settings == _start_of(spec) and ran_s < STABLE_S and (before.has_served or not has_served):
+            count += before.count
         delay_s = 0.0 if count == 1 else min(MAX_DELAY_S, FIRST_DELAY_S * 2 ** min(count - 2, 16))
-        self._crashes[spec.as_replica] = _Crashes(_start_of(spec), count, now + delay_s, why)
+        self._crashes[spec.as_replica] = _Crashes(_start_of(spec), count, now + delay_s, why, has_served)
         if len(self._crashes) > MAX_MODELS:
             del self._crashes[next(iter(self._crashes))]
 

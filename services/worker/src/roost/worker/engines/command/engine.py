@@ -324,7 +324,7 @@ class CommandEngine:
         if why_crashed and not has_served:
             self.starter.crashed_unused(spec, ready, why_crashed)
         if why_crashed:
-            self._backoff.crashed(spec, why_crashed, time.monotonic(), ran_s=time.monotonic() - ready_at)
+            self._backoff.crashed(spec, why_crashed, time.monotonic(), ran_s=time.monotonic() - ready_at, has_served=has_served)
         else:
             self._backoff.stopped(spec)
 
