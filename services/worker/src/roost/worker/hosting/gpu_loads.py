@@ -96,7 +96,22 @@ class GpuLoads:
             raise WrongMemoryEstimate(self._recipes[spec.as_replica].holding, is_retry=False)
         free_bytes = min(self._monitor.free_bytes(cards)) - self._space.context_bytes
         setup = with_share(spec, spec.gpu_setup or GpuSetup(), free_bytes, is_whole=recipe.takes_whole_gpus)
+        if not residency.is_retry and (holding := self._needed_at_start(spec, setup, held)) is not None:
+            raise WrongMemoryEstimate(holding, is_retry=True)
         return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
+
+    def _needed_at_start(self, spec: ModelSpec, setup: GpuSetup, held: Footprint) -> Holding | None:
+        """Return a larger reservation if vLLM would not start on unequal GPUs, or else None. Its fraction must be free on each."""
+        totals = [self._monitor.reader.cards[gpu].total_bytes for gpu in held.cards]
+        if spec.preset != "vllm" or len(set(totals)) == 1:
+            return None
+        needed = [round(setup.fraction * total) + self._space.context_bytes for total in totals]
+        free = zip(needed, self._monitor.free_bytes(held.cards), totals, strict=True)
+        if not any(size_bytes > free_bytes for size_bytes, free_bytes, total in free if total > min(totals)):
+            return None
+        sizes = map(max, held.gpu_sizes, map(min, needed, self._monitor.capacities(held.cards), strict=True), strict=True)
+        footprint = Footprint.of(sorted(sizes, reverse=True), held.host_bytes)
+        return Holding(sum(footprint.gpu_sizes) + held.host_bytes, footprint)
 
     def on_cards(self, spec: ModelSpec, cards: tuple[int, ...], *, is_retry: bool = False) -> ModelSpec:
         """Return `spec` limited to the GPUs with these indexes."""
