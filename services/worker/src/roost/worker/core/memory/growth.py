@@ -77,6 +77,8 @@ class CacheGrowth:
         """Return the replica for a request that was meant for `replica`: one that holds it, if need be a new one."""
         residency = self._cache.get(replica)
         tokens = max(need.required, need.likely)
+        if residency is not None and (larger := self._instead_of_outgrown(residency)) is not None:
+            return larger.replica
         if residency is None or (residency.can_hold(tokens) and not residency.is_replaced):
             return replica
         for other in self._cache.replicas(residency.model):
@@ -86,6 +88,14 @@ class CacheGrowth:
         if not may_start or need.required == AWAITS_COUNT or residency.can_hold(tokens):
             return replica
         return self._start_beside(residency, self._step_for(residency, need), now) or replica
+
+    def _instead_of_outgrown(self, residency: Residency) -> Residency | None:
+        """Return a sibling with a much larger cache, if this replica has cut a response. That response's retry cannot be recognised."""
+        if not (self._cache.has_replicas and (demand := self._sizer.demand.get(residency.replica)) and demand.outgrown_tokens):
+            return None
+        largest = max(self._cache.serving(residency.model), key=lambda each: each.request_tokens, default=residency)
+        is_larger = largest.request_tokens >= GROWTH_FACTOR * residency.request_tokens
+        return largest if largest is not residency and is_larger and largest.can_run else None
 
     def prepare(self, job: Job, now: float) -> bool:
         """Restart the server of a job that is about to run, if it is too small. Return whether the job is back in the queue."""
@@ -147,13 +157,15 @@ class CacheGrowth:
     def _grow_after_waits(self, job: Job, now: float) -> bool:
         """Take as much of a whole step as free and idle memory hold. Return whether the job is back in the queue."""
         residency, options = job.lease.residency, self._sizer.options_of(job.replica)
-        self._sizer.demand[job.replica].forget_waits()
-        self._sizer.demand[job.replica].outgrown_tokens = 0
+        demand = self._sizer.demand[job.replica]
+        demand.forget_waits()
+        has_cut, demand.outgrown_tokens = demand.outgrown_tokens > 0, 0
         if options is None:
             return False
         present = max(self._present_tokens(residency), options.sizes.least)
         required = self._step_for(residency, job.lease.need).required
-        step = CacheNeed(required, GROWTH_FACTOR * present, GROWTH_FACTOR**2 * present, is_earned=True)
+        ample = MAX_CONTEXT_TOKENS if has_cut else GROWTH_FACTOR**2 * present  # each further cut would fail another request
+        step = CacheNeed(required, GROWTH_FACTOR * present, ample, is_earned=True)
         if self._start_beside(residency, step, now):
             return False
         tokens = min(step.likely, self._sizer.for_restart(job.replica, options, step, now).option.tokens)
