@@ -48,6 +48,7 @@ class ModelGpuUsage:
     seen_idle_since: float | None = None  # the same before the last reading; while both agree, it has not grown
     awake: dict[int, int] | None = None  # while it sleeps: what was measured before
     frees_at_once: bool = False  # its last measured sleep had freed its memory by the time that the call returned
+    guessed_on: set[int] = field(default_factory=set)  # the GPUs on which it is not yet measured since its sleep or wake
     pid: int = 0  # 0 if unknown
     has_served: Callable[[], bool] = lambda: False
     measured: dict[int, int] = field(default_factory=dict)
@@ -182,6 +183,7 @@ class GpuMonitor:
             surplus_bytes = samples[gpu].used_bytes - sum(usage.bytes_on(gpu) for usage in self._usages)
             if any(usage.unfilled_on(gpu) and usage.may_have_grown for usage in self._usages):
                 surplus_bytes -= _fill_limits(self._usages, gpu, surplus_bytes - self._surplus_bytes[gpu])
+            surplus_bytes += _lower_guesses(self._usages, gpu, self._surplus_bytes[gpu] - surplus_bytes)
             self._surplus_bytes[gpu] = surplus_bytes
             other_bytes = max(0, self._surplus_bytes[gpu])
             if abs(other_bytes - self._other_bytes[gpu]) >= STEP_SHARE * self.reader.cards[gpu].total_bytes:
@@ -314,7 +316,7 @@ class GpuMonitor:
             await change()
             usage.changes, deadline = None, asyncio.get_running_loop().time() + SHRINK_TIMEOUT_S
             if usage.frees_at_once:
-                usage.measured = dict.fromkeys(usage.cards, expected_bytes)
+                usage.measured, usage.guessed_on = dict.fromkeys(usage.cards, expected_bytes), set(usage.cards)
                 return expected_bytes
             freed_at_bytes = expected_bytes + (1 - RELEASED_SHARE) * max(0, awake_bytes - expected_bytes)
             is_first = True
@@ -323,6 +325,7 @@ class GpuMonitor:
                 is_alone = is_alone and changes == [self._changes[gpu] for gpu in usage.cards]
                 if not (is_read and usage.is_listed):  # else the sample has measured the model
                     usage.measured = {gpu: self._unexplained(gpu, usage) if is_read and is_alone else expected_bytes for gpu in usage.cards}
+                    usage.guessed_on = set() if is_read and is_alone else set(usage.cards)
                 kept_bytes = max(map(usage.bytes_on, usage.cards))
                 if kept_bytes <= freed_at_bytes or asyncio.get_running_loop().time() >= deadline:
                     usage.frees_at_once = is_first and is_read and (is_alone or usage.is_listed)
@@ -334,7 +337,7 @@ class GpuMonitor:
         """Park a sleeper through the callback `park`, and count none of its GPU memory from then on."""
         with self._change(usage.cards):
             result = await park()
-            usage.measured = dict.fromkeys(usage.cards, 0)
+            usage.measured, usage.guessed_on = dict.fromkeys(usage.cards, 0), set()
         return result
 
     def _unexplained(self, gpu: int, usage: ModelGpuUsage) -> int:
@@ -347,6 +350,7 @@ class GpuMonitor:
             usage.other_bytes = {gpu: self._other_bytes[gpu] for gpu in cards}
         with self._change(usage.cards):
             usage.measured, usage.awake = usage.awake or {}, None
+            usage.guessed_on = set(usage.limit_bytes)  # it has given up its activations, and may take them again
             await change()
 
     async def wait_released(self, usage: ModelGpuUsage) -> None:
@@ -370,6 +374,18 @@ def _fill_limits(usages: Sequence[ModelGpuUsage], gpu: int, grown_bytes: int) ->
             usage.measured[gpu] = usage.bytes_on(gpu) + taken_bytes
             left_bytes -= taken_bytes
     return grown_bytes - left_bytes
+
+
+def _lower_guesses(usages: Sequence[ModelGpuUsage], gpu: int, missing_bytes: int) -> int:
+    """Take memory that a GPU turns out not to hold off the servers' estimates, and not off other programs. Return how much."""
+    lowered_bytes = 0
+    for usage in usages:
+        if gpu in usage.guessed_on and not usage.is_listed:
+            taken_bytes = max(0, min(missing_bytes - lowered_bytes, usage.bytes_on(gpu)))
+            usage.measured[gpu] = usage.bytes_on(gpu) - taken_bytes
+            lowered_bytes += taken_bytes
+        usage.guessed_on.discard(gpu)
+    return lowered_bytes
 
 
 def _others_change(samples: Sequence[GpuSample], pids: Sequence[int]) -> int:
