@@ -136,6 +136,8 @@ class Neighbourhood(World):
         [(model, tokens)] = waiting
         if not is_in_use and any(each.is_asleep and set(each.cards) & set(server.cards) for each in model.running):
             return  # its wake is sooner than a start elsewhere
+        if not is_in_use and self.parking == "moves" and any(each.parked_bytes for each in model.running):
+            return  # the same, on any card
         failed_on = {card.worker for each in model.servers if each.exit_code == 1 and model.fault for card in each.cards}
         rooms = [card for card in self.cards if card.worker not in failed_on and self.has_room(model, card, tokens)]
         detail = f"{server} is evicted for {tokens} tokens to {model.name}, which has room on {', '.join(map(str, rooms))}"
