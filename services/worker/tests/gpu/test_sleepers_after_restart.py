@@ -35,7 +35,7 @@ def asleep(running):
     return {name for name, stored in running.reporter.state().stored.items() if stored.tier is StorageTier.ASLEEP}
 
 
-async def test_sleepers_come_back_and_the_awake_model_ends_up_awake_but_not_those_unloaded_or_removed(tmp_path):
+async def test_sleepers_come_back_and_the_awake_model_ends_up_awake_but_not_those_unloaded_or_removed(tmp_path, gpus):
     async with worker(tmp_path, "abcde") as running:
         for model in "abcde":
             await seen_by(running, model)
