@@ -126,8 +126,9 @@ ROUTES: Final = (
 )
 
 TEXT_ROUTES: Final = (CHAT, COMPLETIONS)
-CHOICE_ROUTES: Final = (*TEXT_ROUTES, LLAMA_COMPLETION, INFILL)  # a request may ask for several choices
 """The routes of an engine without an HTTP server."""
+
+CHOICE_ROUTES: Final = (*TEXT_ROUTES, LLAMA_COMPLETION, INFILL)  # a request may ask for several choices
 
 TRANSLATED_PATHS: Final = frozenset({RESPONSES.path, MESSAGES.path, COUNT_TOKENS.path})
 """A gateway sends such a request again as a chat, if the server lacks the route."""

@@ -28,7 +28,10 @@ class CrashBackoff:
         self._crashes: dict[Replica, _Crashes] = {}
 
     def crashed(self, spec: ModelSpec, why: str, now: float, *, ran_s: float = 0.0, has_served: bool = False) -> None:
-        """Record a failed start, or a crash `ran_s` seconds after the server became ready. One that has served ends a row of the former."""
+        """Record a failed start, or a crash `ran_s` seconds after the server became ready.
+
+        If the server had answered a request, the failed starts before it no longer lengthen the delay.
+        """
         before = self._crashes.pop(spec.as_replica, None)
         count = 1
         if before is not None and before.settings == _start_of(spec) and ran_s < STABLE_S and (before.has_served or not has_served):
