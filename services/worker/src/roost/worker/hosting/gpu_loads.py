@@ -109,7 +109,8 @@ class GpuLoads:
         free = zip(needed, self._monitor.free_bytes(held.cards), totals, strict=True)
         if not any(size_bytes > free_bytes for size_bytes, free_bytes, total in free if total > min(totals)):
             return None
-        sizes = map(max, held.gpu_sizes, map(min, needed, self._monitor.capacities(held.cards), strict=True), strict=True)
+        each_gpu = zip(held.gpu_sizes, needed, self._monitor.capacities(held.cards), strict=True)
+        sizes = [max(held_bytes, min(needed_bytes, capacity_bytes)) for held_bytes, needed_bytes, capacity_bytes in each_gpu]
         footprint = Footprint.of(sorted(sizes, reverse=True), held.host_bytes)
         return Holding(sum(footprint.gpu_sizes) + held.host_bytes, footprint)
 
