@@ -363,6 +363,12 @@ async def test_traffic_counts_its_request_outcomes(cluster: StandInCluster, roos
     assert 0 < view["ttft_p50_s"] <= view["ttft_p95_s"]
 
 
+async def test_a_short_run_of_traffic_is_never_empty(cluster: StandInCluster, roost: Roost) -> None:
+    await cluster.add_worker("worker-1")
+    done = await roost("traffic", "--models", "llama-7b", "--rate", "0.001", "--duration", "1", "--seed", "3", "--json", *at(cluster))
+    assert json.loads(done.out)["ok"] == 1
+
+
 async def test_ctrl_c_during_startup_imports_causes_no_traceback() -> None:
     interrupted = """
 import signal, sys

@@ -116,13 +116,17 @@ class Traffic:
         self._in_flight = 0
 
     async def run(self) -> None:
-        """Send requests for the duration, then wait for them to finish. Cancelling aborts the requests and keeps the counts."""
+        """Send requests for the duration, then wait for them to finish. Cancelling aborts the requests and keeps the counts.
+
+        The first request goes at once, so that a short run is never empty.
+        """
         clock = asyncio.get_running_loop().time
         due = clock()
         ends_at = due + (self._options.duration_s or math.inf)
         async with asyncio.TaskGroup() as requests:
-            while (due := due + self._rng.expovariate(self._options.rate)) < ends_at:
+            while due < ends_at:
                 await asyncio.sleep(max(0.0, due - clock()))
+                due += self._rng.expovariate(self._options.rate)
                 if self._in_flight >= self._options.concurrency:
                     self.counts.skipped += 1
                     continue
