@@ -133,10 +133,13 @@ async def overlong_prompt(world):
 async def overlong_prompt_before_load(world):
     model = await newcomer(world)
     if model.kind.route == CHAT:
+        # A scheduler displaces a spare replica by a command, without the prompt, unless it knows the context.
+        has_spare = any(len(each.running) > 1 for each in world.models.values())
+        may_start = has_spare and not any(each.context_tokens for each in listed(world, model))
         call = await world.ask(model, model.kind.context + 100, must_answer=False)
         world.check(call.error == "context_length_exceeded", rules.ANSWERED, call)
         starts = [str(server) for server in model.servers if server.started_at > call.began_at]
-        world.check(not starts, rules.NO_WISH, f"a prompt beyond the context has started {starts}")
+        world.check(may_start or not starts, rules.NO_WISH, f"a prompt beyond the context has started {starts}")
 
 
 def holds_where_it_runs(world, model, tokens):
@@ -186,9 +189,13 @@ async def newcomer(world):
     return world.rng.choice(unloaded(world)) if unloaded(world) else await add_model(world)
 
 
-def listed_bytes(world, model):
+def listed(world, model):
     cores = [service.running.runtime.core for service in world.cluster.workers if service.running]
-    return [each.size_bytes for core in cores for each in core.catalogue_models() if each.name == model.name]
+    return [each for core in cores for each in core.catalogue_models() if each.name == model.name]
+
+
+def listed_bytes(world, model):
+    return [each.size_bytes for each in listed(world, model)]
 
 
 async def failed_start(world):

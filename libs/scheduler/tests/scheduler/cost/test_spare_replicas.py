@@ -4,10 +4,11 @@ from dataclasses import replace
 from itertools import permutations
 
 import pytest
-from placement_cases import GB, Case, timings, worker
+from placement_cases import GB, MODELS, Case, timings, worker
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus
+from roost.scheduler.policies.choice import Deferral, QueueState
 
 BUSY, NEWCOMER = "llama-7b", "phi-2"
 READY = ModelStatus(BUSY, ModelPhase.READY, 13 * GB)
@@ -75,3 +76,13 @@ def test_the_only_working_replica_is_kept_from_spares_until_another_works_again(
     assert claims.keeps_from_spare(BUSY)
     case.view.apply(holder(1, "working", sequence=2), 0.1, is_streamed=True)
     assert not claims.keeps_from_spare(BUSY)
+
+
+@pytest.mark.parametrize(("prompt_tokens", "is_commanded"), [(1000, True), (5000, False)])
+def test_a_prompt_beyond_the_context_displaces_no_replica_before_a_worker_has_counted_it(prompt_tokens, is_commanded):
+    catalogue = tuple(replace(each, context_tokens=4096) for each in MODELS)
+    case = Case("expected-wait", [holder(number, "working", catalogue=catalogue) for number in range(2)])
+    request = PlacementRequest("r", NEWCOMER, prompt_tokens=prompt_tokens)
+    case.placer.record_arrival(request, 0.0)
+    choice = case.placer.choose(request, QueueState(can_send_commands=True))
+    assert (isinstance(choice, Deferral) and bool(choice.in_place_of)) == is_commanded

@@ -99,7 +99,7 @@ class ExpectedWait(Policy):
         """Have a model's first replica loaded in place of replicas with a lesser claim, if `best` means a wait or evicts a model in use.
 
         A request cannot name busy victims, so the load is a command, and the request joins it once it is reported. If no load begins,
-        the request's next try is decided by prices alone.
+        the request's next try is decided by prices alone. So is a prompt that looks too long, which a worker counts before it loads.
         """
         model, claims, lookahead_s = request.model, self._costs.claims, self._fleet.tuning.lookahead_s
         if queue.held_by == CLAIM_RULE:
@@ -108,6 +108,8 @@ class ExpectedWait(Policy):
             return Deferral(lookahead_s, best.cost, rule=CLAIM_RULE) if is_on_its_way else None
         has_replica = self._fleet.replica_count(model) > 0 or best.worker.has_or_loads(model)
         if has_replica or queue.backlog or not queue.can_send_commands:
+            return None
+        if self._costs.prospects.prompt_tokens(request) >= self._fleet.contexts.of(model).longest:
             return None
         if not (is_deferred or best.cost.memory_s > lookahead_s or claims.would_evict_model_in_use(best.worker, model)):
             return None
