@@ -233,7 +233,7 @@ class WorkerModels:
         checks.add_observer(lambda error: metrics.load_ended(error.name, is_ok=False, seconds=0.0))
         self._card_supply = CardSupply(recipes, lambda query: self.ownership.peer_reports(self._links(), query=query))
         adapters = AdapterManager(driver, host, recipes, AdapterFiles(store, hub_cache))
-        preparation = ModelPreparation(driver, host, recipes, checks, adapters, self._card_supply.largest_cache)
+        preparation = ModelPreparation(driver, host, recipes, checks, adapters, self._card_supply)
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if cluster.has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
         self._memory_review = MemoryReview(driver, recipes, gpus, host.corrections, clock)

@@ -330,6 +330,7 @@ class WorkerCore:
         overdue = {each.replica for each in loading if self.expected.remaining_start(each, now).is_overdue}
         # Stale gossip sends requests back to a displaced replica. A single one that stayed would evict its successor.
         urgent = overdue.union(filter(self.cache.is_displaced, replicas))
+        jobs = [job for job in jobs if job.replica in urgent or not self.growth.needs_own_start(job)]
         waiting = [job for job in jobs if job.can_reroute or (job.replica in urgent and job.can_reroute_urgently)]
         rerouted = sorted(waiting, key=lambda job: (self.slots.queue.position(job, now), job.number))[:requests]
         for job in rerouted:

@@ -2,12 +2,13 @@
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Final, Protocol
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import text_of_prompt
 from roost.cluster.errors import InvalidField, ModelLoadFailed
+from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
 from roost.cluster.replica import Replica
 from roost.cluster.worker_state import CacheResult
@@ -108,11 +109,18 @@ class PreflightChecks:
         return ""
 
 
-class ModelPreparation:
-    """The steps that come before the admission of both requests and load commands.
+class OtherWorkers(Protocol):
+    """What the cluster's other workers hold, as far as a scheduler says in time."""
 
-    `largest_cache` returns the tokens of a model's largest KV cache on other workers.
-    """
+    async def largest_cache(self, model: str) -> int:
+        """Return the tokens of the largest KV cache that a model has there, or 0."""
+
+    async def has_space(self, model: str, tokens: int, wanted: Holding) -> bool:
+        """Return whether one has a cache of `tokens` for a model, or the free memory to start a server with `wanted`."""
+
+
+class ModelPreparation:
+    """The steps that come before the admission of both requests and load commands."""
 
     def __init__(
         self,
@@ -121,9 +129,9 @@ class ModelPreparation:
         recipes: ModelRecipes,
         checks: PreflightChecks,
         adapters: AdapterManager,
-        largest_cache: Callable[[str], Awaitable[int]],
+        others: OtherWorkers,
     ) -> None:
-        self._largest_cache = largest_cache
+        self.others = others
         self.recipes = recipes
         self.adapters = adapters
         self.prompt_lengths = PromptLengths(recipes)
@@ -163,7 +171,7 @@ class ModelPreparation:
             limit = longest_context(recipe.entry, recipe.facts, recipe.sizing)
             await self._check_length(spec.name, request, limit, lambda: self._must_load(spec.name))
         if spec.auto_size is not None:
-            self._core.growth.record_peers(spec.name, await self._largest_cache(spec.name))
+            self._core.growth.record_peers(spec.name, await self.others.largest_cache(spec.name))
         if spec.has_adapters:
             await self.adapters.prepare_start(spec, adapter)
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
+from roost.cluster.errors import HandedOver
 from roost.cluster.models.auto_size import AutoSize
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.context.cut_responses import HeldEnding
@@ -123,9 +124,23 @@ class ReplicaReadiness:
                 job.lease.need = run.fit.paged_need(size)
             is_too_small = not job.lease.residency.can_hold(job.lease.need.required)
             has_moved = run.can_move and is_too_small and (self._moves_to_larger(run) or self._joins_restart(run))
+            if is_too_small and not has_moved:
+                await self._leave_for_space(run, job.lease.need)
             if not (has_moved or self._core.growth.prepare(job, self._clock()) or self._grows_beyond(run, size, earlier_tokens)):
                 return
             await self._wait_in_queue(run)
+
+    async def _leave_for_space(self, run: AdmittedRequest, need: CacheNeed) -> None:
+        """Raise HandedOver if a request's cache would evict a model in use here, and another worker has space for it.
+
+        Only a first attempt leaves, so a request that comes back is served.
+        """
+        job, request = run.job, run.request
+        if not (request.attempt == 1 and request.is_resumable and run.can_move) or job.is_background:
+            return
+        wanted = self._core.growth.harmful_growth(job, need, self._clock())
+        if wanted is not None and await self._preparation.others.has_space(job.model, need.required, wanted):
+            raise HandedOver(self._core.node_id)
 
     def _grows_beyond(self, run: AdmittedRequest, size: AutoSize, cut_tokens: int) -> bool:
         """Get a retry that cannot have its whole limit at least more than the `cut_tokens` (0: none) of its last try. Return whether."""
@@ -164,6 +179,7 @@ class ReplicaReadiness:
             need = run.fit.paged_need_after_rejection(size, context_tokens, prompt_tokens)
         if need is None:
             return False
+        await self._leave_for_space(run, need)
         run.fit.lacks_memory = not self._core.growth.grow(run.job, need, context_tokens, self._clock())
         return not run.fit.lacks_memory
 

@@ -1,4 +1,4 @@
-"""Find out what the sizes of vLLM and SGLang servers depend on elsewhere: whether GPUs are short, and how large other replicas are."""
+"""Find out what the sizes of vLLM and SGLang servers depend on elsewhere: whether GPUs are short, and what other workers hold."""
 
 import asyncio
 import time
@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
+from roost.cluster.memory.pools import Holding
 from roost.infra.telemetry.logs import get_logger
 from roost.v1.messages_pb2 import WorkerLoadReport
 from roost.v1.scheduler_pb2 import GetClusterStateRequest
@@ -16,7 +17,7 @@ from roost.worker.recipes.model_recipes import ModelRecipes
 
 CHECK_S: Final = 1.0
 MAX_ASK_S: Final = 60.0  # between two questions to the scheduler; the first ones come sooner, while other workers still start
-ASK_TIMEOUT_S: Final = 1.0  # before a load
+ASK_TIMEOUT_S: Final = 1.0  # before a load or a growth
 MAX_REPLICAS: Final = 8
 MAX_PEERS: Final = 256
 ALIKE_SHARE: Final = 0.9  # of this worker's GPU, which another worker's must have to count
@@ -53,12 +54,20 @@ class CardSupply:
 
     async def largest_cache(self, model: str) -> int:
         """Return the tokens of the largest KV cache that a model has on other workers, or 0."""
-        peers: Mapping[str, WorkerLoadReport] = {}
+        return largest_cache(await self._ask(GetClusterStateRequest(model=model, max_workers=MAX_REPLICAS)), model)
+
+    async def has_space(self, model: str, tokens: int, wanted: Holding) -> bool:
+        """Return whether another worker has a cache of `tokens` for a model, or the free memory to start a server with `wanted`."""
+        peers = [
+            each for each in await self._ask(GetClusterStateRequest(max_workers=MAX_PEERS)) if _may_take(each, self._recipes.catalogue)
+        ]
+        return largest_cache(peers, model) >= tokens or any(has_free_cards(peer, wanted) for peer in peers)
+
+    async def _ask(self, query: GetClusterStateRequest) -> list[WorkerLoadReport]:
         with suppress(TimeoutError):
             async with asyncio.timeout(ASK_TIMEOUT_S):
-                peers = await self._list_peers(GetClusterStateRequest(model=model, max_workers=MAX_REPLICAS))
-        statuses = [each for peer in peers.values() for each in peer.models if each.name == model]
-        return max([each.work.cache_tokens for status in statuses for each in status.replicas or [status]], default=0)
+                return list((await self._list_peers(query)).values())
+        return []
 
     async def run(self) -> None:
         """Keep doing so until cancelled."""
@@ -76,6 +85,25 @@ class CardSupply:
                 asks_at = time.monotonic() + ask_s
 
 
+def largest_cache(peers: Iterable[WorkerLoadReport], model: str) -> int:
+    """Return the tokens of a model's largest KV cache on these workers, or 0."""
+    statuses = [each for peer in peers for each in peer.models if each.name == model]
+    return max([each.work.cache_tokens for status in statuses for each in status.replicas or [status]], default=0)
+
+
+def has_free_cards(peer: WorkerLoadReport, wanted: Holding) -> bool:
+    """Return whether a worker's GPUs can take a server without an eviction."""
+    footprint = wanted.footprint
+    if footprint is None or not footprint.gpus:
+        return False
+    return sum([pool.capacity_bytes - pool.used_bytes >= footprint.gpu_bytes for pool in peer.pools[1:]]) >= footprint.gpus
+
+
+def _may_take(peer: WorkerLoadReport, catalogue: Catalogue) -> bool:
+    """Return whether a worker could take this worker's models. One that serves other models probably has another catalogue."""
+    return not peer.draining and all(each.name in catalogue for each in peer.models)
+
+
 def wanted_cards(catalogue: Catalogue, machine: Machine) -> int:
     """Count the cards that the user's models would take if none shared."""
     own = [spec for spec in catalogue if not (spec.base or spec.is_builtin or spec.is_simulated)]
@@ -87,11 +115,11 @@ def wanted_cards(catalogue: Catalogue, machine: Machine) -> int:
 
 
 def peer_cards(peers: Iterable[WorkerLoadReport], catalogue: Catalogue, machine: Machine) -> int:
-    """Count the other workers' cards that could take this worker's models. A worker that serves other models has none."""
+    """Count the other workers' cards that could take this worker's models."""
     least_bytes = ALIKE_SHARE * (machine.host_bytes if machine.gpus is None else machine.gpus.capacities[0])
     count = 0
     for peer in peers:
-        if peer.draining or peer.shared_ram_id or any(each.name not in catalogue for each in peer.models):
+        if peer.shared_ram_id or not _may_take(peer, catalogue):
             continue
         sizes = [pool.capacity_bytes for pool in peer.pools[1:]]
         if machine.gpus is None and not sizes:

@@ -6,7 +6,8 @@ Such a server cannot pause a response, and takes a minute to start. So it grows 
 - once its requests have lost as much time as several restarts take, by waiting for the cache or by prefills that it has forgotten.
 
 Only what a request needs may evict a model in use. The rest of a step takes free memory, and after such waits that of idle models.
-If another GPU has space, the larger replica starts there while the old one serves. Otherwise the server restarts.
+If another GPU has space, the larger replica starts there while the old one serves. Otherwise the server restarts, unless that would
+evict a model in use and another worker has space for the request.
 """
 
 import math
@@ -16,6 +17,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import RoostError
+from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.cluster.models.auto_size import AutoSize
 from roost.cluster.replica import Replica
@@ -127,6 +129,29 @@ class CacheGrowth:
         is_harmless = not choice.evicts or bool(choice.idle_victims)
         return is_harmless and choice.option.tokens >= worthwhile_tokens and self._resizer.can_grow(job, step, now)
 
+    def harmful_growth(self, job: Job, need: CacheNeed, now: float) -> Holding | None:
+        """Return the memory of the cache that a job requires, if only a model in use could give it and the model may have more replicas."""
+        residency, options = job.lease.residency, self._sizer.options_of(job.replica)
+        if options is None or self._is_single(residency):
+            return None
+        choice = self._sizer.for_restart(job.replica, options, self._step_for(residency, need), now)
+        if not choice.evicts or self._sizer.fits_without_idle(job.replica, options, choice.option, now):
+            return None
+        return choice.option.holding
+
+    def needs_own_start(self, job: Job) -> bool:
+        """Return whether a job waits for a start with a larger cache than other workers' replicas are known to have."""
+        residency, options = job.lease.residency, self._sizer.options_of(job.replica)
+        if residency.stage is Stage.READY or options is None or not options.sizes.covering(0).is_paged:
+            return False
+        need = job.lease.need
+        tokens = need.likely if need.required == AWAITS_COUNT else need.required
+        return tokens > max(options.sizes.least, self._sizer.demand[Replica(job.model)].peer_tokens)
+
+    def _is_single(self, residency: Residency) -> bool:
+        spec = self._catalogue.get(residency.model)
+        return residency.is_fixed or spec.copies.at_most > 0 or not spec.can_replicate
+
     def grow(self, job: Job, need: CacheNeed, context_tokens: int, now: float) -> bool:
         """Restart a server whose `context_tokens` were too few for a job. Return whether the job is back in the queue."""
         residency = job.lease.residency
@@ -208,10 +233,9 @@ class CacheGrowth:
 
     def _start_beside(self, old: Residency, need: CacheNeed, now: float) -> Replica | None:
         """Start a replica if free memory holds what is likely for it. Return it, or None."""
-        spec, options = self._catalogue.get(old.model), self._sizer.options_of(old.replica)
-        is_single = old.is_fixed or spec.copies.at_most > 0 or not spec.can_replicate
+        options = self._sizer.options_of(old.replica)
         is_changing = old.stage is not Stage.READY or self._cache.has_waiting or old.model in self._replacements
-        if options is None or is_single or is_changing or self._dispatcher.is_draining:
+        if options is None or self._is_single(old) or is_changing or self._dispatcher.is_draining:
             return None
         taken = self._cache.replicas_of(old.model)
         replica = next(each for number in count(1) if (each := Replica(old.model, number)) not in taken)

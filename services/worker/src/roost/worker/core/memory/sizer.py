@@ -104,6 +104,11 @@ class ModelSizer:
         """Choose for a further replica, as if it started now beside its siblings."""
         return choose(self._claim(replica, options, need, now), self._view(replica, options, now))
 
+    def fits_without_idle(self, replica: Replica, options: ModelOptions, option: RunOption, now: float) -> bool:
+        """Return whether a loaded model could restart with `option` if only idle models were evicted."""
+        view = self._view(replica, options, now)
+        return (view.without_idle or view.free).has_space_for(option.holding)
+
     def least(self, replica: Replica, options: ModelOptions, now: float) -> RunOption:
         """Return the option with the least cache, on the device that the model would get now."""
         sizes = options.sizes
