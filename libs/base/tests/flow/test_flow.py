@@ -549,20 +549,22 @@ def test_failovers_after_the_first_token_ignore_the_attempt_limit_but_are_bounde
     assert calls == MAX_RESUMES
 
 
-@pytest.mark.parametrize(("new_tokens", "calls"), [(0, 3), (1, 1 + MAX_RESUMES)])
-def test_an_engine_that_keeps_failing_at_one_point_of_a_stream_is_soon_given_up(new_tokens, calls):
+@pytest.mark.parametrize(("new_tokens", "is_rerun", "calls"), [(0, False, 3), (1, False, 1 + MAX_RESUMES), (2, True, 3)])
+def test_an_engine_that_keeps_failing_at_one_point_of_a_stream_is_soon_given_up(new_tokens, is_rerun, calls):
     flow, now, made = flow_of(FlowConfig(600.0, max_attempts=1)), 0.0, 0
     while True:
         made += 1
         flow.handle_event(Decided(To(f"w{made}")), now)
         flow.handle_event(replace(ACCEPTED, worker_id=f"w{made}"), now)
-        flow.handle_event(HttpChunk(b"data: {}\n\n", new_tokens, is_stream=True, status=200, is_continuation=made > 1), now)
+        flow.handle_event(
+            HttpChunk(b"data: {}\n\n", new_tokens, is_stream=True, status=200, is_continuation=made > 1 and not is_rerun), now
+        )
         effect = flow.handle_event(declined(EngineFailed("m", "the output cannot be parsed")), now)
         if not isinstance(effect, Pause):
             break
         flow.handle_timer(now := flow.next_timer())
     assert isinstance(error_of(effect), GenerationInterrupted)
-    assert made == calls
+    assert (made, flow.token_count) == (calls, new_tokens if is_rerun else calls * new_tokens)
 
 
 def test_a_stream_that_finds_no_worker_is_interrupted_at_its_deadline() -> None:

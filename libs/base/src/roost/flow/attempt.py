@@ -20,12 +20,24 @@ class Transcript:
 
     has_output: bool = False
     tokens: int = 0
+    repeated_tokens: int = 0  # of those, that a rerun has yet to generate again
     fingerprint: str = ""  # of the weights and settings that began the output; empty if unknown
     resumes: int = 0  # failovers and migrations
     exactness: Exactness = Exactness.UNKNOWN  # whether they left the output unchanged
     approximate_because: str = ""
     left_worker: str = ""  # the worker that the stream was last on
     handed_over_at: float | None = None  # when that worker migrated it; None if it failed
+
+    def add(self, chunk: HttpChunk) -> None:
+        """Count a stream's chunk, without the tokens that the caller has from an earlier attempt."""
+        self.has_output = True
+        if chunk.status:
+            self.repeated_tokens = 0 if chunk.is_continuation else self.tokens
+        if self.repeated_tokens:
+            self.tokens += max(0, chunk.tokens - self.repeated_tokens)
+            self.repeated_tokens = max(0, self.repeated_tokens - chunk.tokens)
+        else:
+            self.tokens += chunk.tokens
 
 
 class Attempt[DecisionT: WorkerChoice]:

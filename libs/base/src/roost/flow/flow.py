@@ -335,8 +335,7 @@ class Flow[TargetT, DecisionT: WorkerChoice]:
     def _emit(self, event: HttpChunk | Accepted | Progress | Completed, now: float) -> Emit | Continue:
         if type(event) is HttpChunk:
             if event.is_stream:
-                self._transcript.has_output = True
-                self._transcript.tokens += event.tokens
+                self._transcript.add(event)
         elif type(event) is Completed:
             return Emit(event, self._current.held)
         elif type(event) is Progress:
