@@ -106,6 +106,19 @@ def test_waits_take_the_memory_of_an_idle_model_and_not_that_of_a_busy_one():
     assert world.running("a").tokens >= 4 * LEAST
 
 
+def test_a_server_does_not_restart_if_the_idle_model_returns_before_its_responses_have_ended():
+    world = PagedWorld(card=37_000)
+    world.keep_using("abc")
+    world.wait(3600)
+    world.keep_using("ab")
+    world.send("a", 100)
+    world.record_waits("a")
+    waiting = world.send("a", 100)
+    assert world.core.cache.get(Replica("a")).is_growing
+    world.keep_using("cb")
+    assert (world.starts(), waiting.result) == ("abc", "ok")
+
+
 def test_waits_evict_no_busy_model_in_place_of_an_idle_one_that_is_spared():
     world = PagedWorld(card=37_000)
     world.keep_using("abc")

@@ -1,6 +1,7 @@
 """Hold the accepted requests and load commands, and start, complete or reject them as models and slots become available."""
 
 import itertools
+from collections.abc import Callable
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import EngineFailed, HandedOver, Preempted, RoostError
@@ -43,6 +44,8 @@ class JobDispatcher:
         self.holders: dict[Lease, Holder] = {}
         self.preloads: list[Preload] = []
         self._outdated: dict[Residency, Cause] = {}  # models that restart once their running requests have ended
+        self._only_growing: set[Residency] = set()  # those of them that have no other cause than a larger cache
+        self.would_grow: Callable[[Residency, float], bool] = lambda _residency, _now: True
         self._catalogue = catalogue
         self.cache = cache
         self.slots = slots
@@ -243,8 +246,12 @@ class JobDispatcher:
         """Put a running job back in the queue, and restart its model once the other running jobs have ended or paused. See `requeue`."""
         _check_running(job)
         job.can_reroute = False  # the next replica would restart for it too
-        job.lease.residency.is_growing |= is_for_cache
-        self.mark_outdated(job.lease.residency, cause)
+        residency = job.lease.residency
+        is_only_growing = is_for_cache and (residency in self._only_growing or not residency.is_outdated)
+        residency.is_growing |= is_for_cache
+        self.mark_outdated(residency, cause)
+        if is_only_growing:
+            self._only_growing.add(residency)
         self.requeue(job, now)
 
     def drop_parked(self, replica: Replica, now: float) -> None:
@@ -272,6 +279,7 @@ class JobDispatcher:
 
     def mark_outdated(self, residency: Residency, cause: Cause) -> None:
         """Start no more requests on a model, and restart it once its running requests have ended."""
+        self._only_growing.discard(residency)
         if not residency.is_outdated:
             residency.is_outdated = True
             self._outdated[residency] = cause
@@ -281,12 +289,16 @@ class JobDispatcher:
         for residency in [each for each in self._outdated if not each.running]:
             cause = self._outdated.pop(residency)
             is_replaced = residency.is_replaced
+            is_in_vain = residency in self._only_growing and not self.would_grow(residency, now)
+            self._only_growing.discard(residency)
             if is_replaced:
                 self.start_on_siblings(residency, len(residency.leases), now)
             residency.is_outdated = residency.is_growing = residency.is_replaced = False
             if is_replaced:
                 if residency.stage is Stage.READY and not (residency.leases or residency.is_fixed):
                     self.apply_cache_effects(self.cache.unload(residency.replica, now, cause))
+            elif is_in_vain:
+                self.slots.mark_changed(residency.replica)
             elif residency.stage is Stage.READY and residency.leases:
                 spec = self._catalogue.get(residency.model)
                 self.apply_cache_effects(self.cache.restart(residency, now, cause))

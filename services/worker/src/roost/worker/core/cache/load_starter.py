@@ -237,7 +237,7 @@ class LoadStarter:
     def _size(self, head: Residency, tenant: Tenant | None, effects: list[CacheEffect], now: float) -> None:
         """Give the next load the KV cache and device that the sizer chooses, and restart the models that shrink for it."""
         resident = self._table.resident.get(head.replica)
-        if self._sizer is None or (resident is not None and resident.stage is Stage.READY):
+        if self._sizer is None or (resident is not None and resident.stage is Stage.READY) or self._has_evicted_for_size(head):
             return
         choice = self._sizer.for_load(head, now)
         if choice is not None and choice.idle_victims:
@@ -257,6 +257,14 @@ class LoadStarter:
             head.is_frugal = True
             need = CacheNeed(required=surplus.smaller.tokens)
             effects += self._table.restart_idle(self._table.resident[surplus.replica], cause, need, is_frugal=True, priority=priority)
+
+    def _has_evicted_for_size(self, load: Residency) -> bool:
+        """Return whether idle models have left for a load's chosen cache. A new choice would leave them space to return, in vain."""
+        if not load.idle_victims or load.option is None or any(lease.need.required > load.option.tokens for lease in load.leases):
+            return False
+        return any(
+            each.is_evicted or each.stage is Stage.ASLEEP for each in self._table.resident.values() if each.replica in load.idle_victims
+        )
 
     def _next_load(self, waiting: dict[Replica, Residency], now: float) -> tuple[Residency, Tenant | None]:
         """Return the queued model load to start next, and the tenant to charge for its load time (None without tenants)."""

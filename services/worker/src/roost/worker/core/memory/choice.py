@@ -209,12 +209,13 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
 
     On a GPU it is half of what could be had, so that those models get a cache too. There they are ignored unless they all fit.
     A paged cache takes a minute to give memory back. So it gets only that half, and nothing unless they all fit.
+    Among several GPUs they must fit in half of the memory, or that surplus would take the place of busy models' replicas.
     """
     start_tokens = claim.options.start_tokens
     if start_tokens <= low.tokens:
         return low
     left, companions = _beside(memory.free, memory.unloaded, low)
-    if low.is_paged and companions < len(memory.unloaded):
+    if low.is_paged and (companions < len(memory.unloaded) or _is_crowded(memory, left)):
         return low
     if not companions or not (low.gpus or low.is_paged) or claim.options.on_cpu is not None:
         return largest_in(left, low, start_tokens)
@@ -222,6 +223,11 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
         left = memory.free
     most = largest_in(left, low, 2 * start_tokens)
     return largest_in(left, low, min(start_tokens, (low.tokens + most.tokens) // 2))
+
+
+def _is_crowded(memory: MemoryView, left: FreeMemory) -> bool:
+    """Return whether less than half of several GPUs' memory is `left`."""
+    return len(left.cards) > 1 and 2 * sum(left.cards) < sum(memory.reclaimable.cards)
 
 
 def _tokens_with_spare(

@@ -12,6 +12,7 @@ evict a model in use and another worker has space for the request.
 
 import math
 from collections.abc import Callable
+from functools import reduce
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -25,7 +26,7 @@ from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.jobs import Job
 from roost.worker.core.memory.choice import MIN_GROWTH
-from roost.worker.core.memory.options import DENSE_FACTOR, CacheNeed
+from roost.worker.core.memory.options import DENSE_FACTOR, NO_NEED, CacheNeed
 from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.memory.sizer import ModelSizer
 
@@ -71,6 +72,7 @@ class CacheGrowth:
         self._resizer = resizer
         self._dispatcher = dispatcher
         self._restart_s = restart_s
+        dispatcher.would_grow = self._would_grow
         self._replacements: dict[str, _Replacement] = {}  # by model
 
     # --- for a request ---
@@ -195,6 +197,15 @@ class CacheGrowth:
             return False
         tokens = min(step.likely, self._sizer.for_restart(job.replica, options, step, now).option.tokens)
         return tokens >= min(MIN_GROWTH * present, options.sizes.most) and self._resizer.grow(job, step._replace(likely=tokens), now)
+
+    def _would_grow(self, residency: Residency, now: float) -> bool:
+        """Return whether a restart for a larger cache is still worth it. Others may have taken the memory while its responses ended."""
+        options = self._sizer.options_of(residency.replica)
+        need = reduce(CacheNeed.merged, [lease.need for lease in residency.leases], NO_NEED)
+        if options is None or not residency.has_paged_cache or not residency.can_hold(need.required):
+            return True
+        present, tokens = self._present_tokens(residency), self._sizer.for_restart(residency.replica, options, need, now).option.tokens
+        return present < tokens >= min(MIN_GROWTH * present, need.likely, options.sizes.most)
 
     def _has_lost_much(self, residency: Residency) -> bool:
         demand = self._sizer.demand.get(residency.replica)
