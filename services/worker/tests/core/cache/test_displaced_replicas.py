@@ -28,7 +28,8 @@ def core():
 
 def load(core, replica, *in_place_of, asleep=None):
     core.commands.preload(replica, 1.0, leaving=Victims(in_place_of))
-    core.lifecycle.loaded(core.cache.get(replica), 4, 1.0, asleep=asleep)
+    core.cache.get(replica).asleep = asleep
+    core.lifecycle.loaded(core.cache.get(replica), 4, 1.0)
 
 
 def displace(core):

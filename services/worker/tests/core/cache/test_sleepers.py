@@ -30,7 +30,8 @@ class World:
             each = moving[0]
             if each.stage is Stage.LOADING:
                 each.parking = self.parking
-                lifecycle.loaded(each, 2, self.now, is_timed=False, asleep=ASLEEP)
+                each.asleep = each.asleep or ASLEEP
+                lifecycle.loaded(each, 2, self.now, is_timed=False)
             elif each.awake is None:
                 lifecycle.closed(each, self.now)
             else:
@@ -129,3 +130,20 @@ def test_a_wake_passes_one_that_waits_for_busy_models_on_another_gpu():
     world.begin(first.model)
     world.begin(second.model)
     assert (first.stage, second.stage) == (Stage.ASLEEP, Stage.READY)
+
+
+@pytest.mark.parametrize(("idle_s", "is_kept"), [(0.0, True), (30 * DAY_S, False)])
+def test_a_load_waits_for_a_short_response_instead_of_stopping_a_server_that_will_return(idle_s, is_kept):
+    world = World()
+    world.visit("abcdef")
+    world.now += idle_s
+    running = world.begin("f")
+    world.core.commands.unload("e", world.now)
+    world.settle()
+    world.core.lifecycle.set_pools(world.pools(85), world.now)
+    waiting = world.begin("e")
+    assert (waiting.granted_at is None) == is_kept
+    world.core.release(running, world.now, is_ok=True)
+    world.settle()
+    assert waiting.granted_at is not None
+    assert ("abcd" in world.names(Stage.ASLEEP)) == is_kept

@@ -52,7 +52,8 @@ class TierDriver(PoolDriver):
             asleep = holding(residency.footprint._replace(gpu_bytes=10, host_bytes=20)) if residency.footprint.gpus else None
             residency.parking = self.parking if residency.footprint.gpus == 1 else None
             residency.keeps_ram = self.parking is not None
-            self.core.lifecycle.loaded(residency, 2, self.now, asleep=asleep)
+            residency.asleep = residency.asleep or asleep
+            self.core.lifecycle.loaded(residency, 2, self.now)
 
     def end_close(self):
         if going_to_sleep := [each for each in self.closing if each.awake is not None]:

@@ -12,6 +12,7 @@ MAX_STORED_MODELS: Final = 10_000  # per report; as many as a catalogue has
 HUB_BYTES_PER_S: Final = 50e6
 PEER_BYTES_PER_S: Final = 110e6  # 1 Gbit/s
 WAKE_BYTES_PER_S: Final = 7e9  # vLLM wakes Qwen3-8B, 16 GB, in 2.2 s
+DISK_BYTES_PER_S: Final = 2e9  # a wake from the disk of a machine with an H200
 EXTERNAL: Final = "external"  # shown in place of a tier for a model on an external server
 
 

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.cluster.models.tiers import WAKE_BYTES_PER_S
+from roost.cluster.models.tiers import DISK_BYTES_PER_S, WAKE_BYTES_PER_S
 from roost.scheduler.cost.caches import RESTORE_BYTES_PER_S
 from roost.scheduler.cost.estimates import NEVER_MEASURED
-from roost.worker.core.cache.residency import Residency, WakeKind
+from roost.worker.core.cache.residency import Residency, Stage, WakeKind
 from roost.worker.core.timings import MIN_OVERDUE_S, MeasuredTimes, overdue_after_s
 
 OVERDUE_LOADS: Final = 3.0
@@ -16,7 +16,6 @@ TRIAL_LOADS: Final = 5
 MIN_TRIAL_S: Final = 600.0  # a start that must compile again takes minutes, however short the others were
 TRIAL_SHARE: Final = 0.5
 UNPARK_S: Final = 0.9  # measured for vLLM on an H200
-DISK_BYTES_PER_S: Final = 2e9  # likewise
 MEDIAN_STEP_S: Final = 5.0  # of traced agents; a model's first requests, such as for a title, are often shorter
 PLAIN_WAKE: Final = WakeKind(is_from_disk=False, is_parked=False)
 
@@ -66,6 +65,12 @@ class TimeEstimates:
             return 0.0
         wake_s = self.reload_s(residency.model, residency) if residency.awake is None else self.start_s(residency)
         return self.load_s(residency.model) - wake_s
+
+    def busy_s(self, residency: Residency, now: float) -> float:
+        """Return for how long a server's requests will run. One that is late, or an overdue load, is expected to take as long again."""
+        if residency.stage is Stage.LOADING and (remaining := self.remaining_start(residency, now)).is_overdue:
+            return remaining.seconds
+        return max(self.service_s(residency.model), now - residency.running_since) if residency.is_in_use else 0.0
 
     def reload_s(self, name: str, residency: Residency | None) -> float:
         """Return the expected seconds until a model is ready again after an eviction. One that can sleep only has to wake."""

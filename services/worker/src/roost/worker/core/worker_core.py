@@ -134,6 +134,7 @@ class WorkerCore:
             pools=capacity.pools,
             max_sleepers=capacity.max_sleepers,
             saved_s=self.expected.saved_by_sleep_s,
+            busy_s=self.expected.busy_s,
             port_of=self._port_of,
             aging_s=capacity.aging_s,
             protect_s=capacity.protect_s,

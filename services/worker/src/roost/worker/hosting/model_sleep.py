@@ -14,7 +14,7 @@ from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.replica import log_fields
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause, Parking, Residency, Stage
-from roost.worker.core.cache.sleep import as_parked, describe_sleeper
+from roost.worker.core.cache.sleep import MAX_MEASURE_S, MEASURE_S, PINNED_FACTOR, as_parked, describe_sleeper
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.command.declaration import sleeping_host_bytes
@@ -30,9 +30,6 @@ from roost.worker.tasks import task_scope, until
 from roost.worker.timeouts import scaled_timeout
 
 PROCESS_BYTES: Final = 4 * 10**9  # the RAM of a vLLM server whose processes cannot be measured
-PINNED_FACTOR: Final = 1.44  # page-locked buffers are rounded up: 22 GiB for 16.4 GB of weights in vllm-project/vllm#48337
-MEASURE_S: Final = 5.0
-MAX_PAUSE_FACTOR: Final = 12
 MIN_CHANGE: Final = 0.02  # of a measurement; a smaller change is not worth a report
 # A step is overdue after MIN_STEP_S, plus the time of its bytes at these rates. vLLM pins its RAM at about 1.7 GB/s.
 MIN_STEP_S: Final = 20.0
@@ -122,7 +119,7 @@ class ModelSleep:
         while True:
             await asyncio.sleep(MEASURE_S)
             is_due = self._means is Means.FILE and not self._is_prepared and self._host.disk.allows_early_write
-            if is_due and self._is_quiet() and self._expects_swaps():
+            if is_due and self._core.cache.sleepers.should_write_early(self._residency, self._core.catalogue):
                 try:
                     await self._server.prepare_sleep(to_file=True)
                 except EngineFailed as error:
@@ -143,22 +140,6 @@ class ModelSleep:
         if not (self._host.disk.is_in_ram and use.file_bytes):
             return use
         return replace(use, host_bytes=(use.host_bytes or PROCESS_BYTES) + use.file_bytes)
-
-    def _is_quiet(self) -> bool:
-        return not (self._residency.is_in_use or self._residency.is_pinned or self._core.cache.has_waiting)
-
-    def _expects_swaps(self) -> bool:
-        """Return whether the worker has sleepers, or its models do not all fit its GPUs at once."""
-        cache = self._core.cache
-        if not cache.sleepers.limit:
-            return False
-        if any(each.awake is not None for each in cache.resident):
-            return True
-        absent = [spec for spec in self._core.catalogue if spec.footprint and spec.footprint.gpus and not cache.replicas_of(spec.name)]
-        wanted = [Holding(spec.memory_bytes, spec.footprint) for spec in absent]
-        possible = [each for each in wanted if cache.budget.too_large("", each) is None]
-        held = [each.holding.on(()) for each in cache.resident]
-        return bool(possible) and not cache.budget.fits_together([*held, *possible])
 
     def _may_use(self, means: Means) -> bool:
         return (self._identity, means) not in self._host.barred
@@ -214,7 +195,7 @@ class ModelSleep:
         residency, pause_s = self._residency, MEASURE_S
         while True:
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, MAX_PAUSE_FACTOR * MEASURE_S)
+            pause_s = min(2 * pause_s, MAX_MEASURE_S)
             use = self._with_file_in_ram(await self._server.sleep_use())
             gpu_bytes = 0 if residency.is_parked else self._host.gpus.listed_residue(residency)
             held = residency.footprint

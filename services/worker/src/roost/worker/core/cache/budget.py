@@ -175,8 +175,8 @@ class MemoryBudget:
 
 def _freed_by_eviction(residency: Residency) -> Holding:
     """Return the memory that a model frees, leaving aside the RAM that its weights would move to."""
-    held, asleep = residency.footprint, residency.asleep
-    if held is None or asleep is None or asleep.footprint is None or residency.stage is not Stage.READY:
+    held, asleep = residency.footprint, residency.unparked or residency.asleep
+    if held is None or asleep is None or asleep.footprint is None or residency.stage not in (Stage.READY, Stage.LOADING):
         return residency.holding
     gpu_bytes = max(0, held.gpu_bytes - asleep.footprint.gpu_bytes)
     return Holding(held.gpus * gpu_bytes, Footprint(held.gpus, gpu_bytes, 0, held.cards))

@@ -68,7 +68,7 @@ class Evictor:
             [each for each in candidates if each is not holder and each not in displaced],
             key=lambda each: named.get(each.replica, math.inf),
         )
-        victims = self._choose(wanted, [*closing, *displaced], others)
+        victims = self._choose(wanted, [*closing, *displaced], others, head, now)
         victims += [
             each for each in displaced if each.stage is not Stage.LOADING or each.urgency == BACKGROUND
         ]  # its own requests run first
@@ -130,13 +130,21 @@ class Evictor:
         idle.unload_cause, idle.is_evicted = cause, False
         return effects
 
-    def _choose(self, wanted: Holding, closing: list[Residency], candidates: list[Residency]) -> list[Residency]:
-        """Return the victims of a load. Further idle models go too, if all can then sleep instead of being stopped."""
+    def _choose(
+        self, wanted: Holding, closing: list[Residency], candidates: list[Residency], head: Residency | None, now: float
+    ) -> list[Residency]:
+        """Return the victims of a load. Further models go too, if all can then sleep instead of being stopped."""
         victims = self._budget.victims(wanted, closing, candidates, self._budget.share)
         if not self._sleepers.limit or not any(each.asleep is not None for each in victims):
             return victims
         idle = [each for each in candidates if each in victims or not each.is_in_use]
-        return self._budget.victims_that_sleep(wanted, closing, idle) or victims
+        sleeping = self._budget.victims_that_sleep(wanted, closing, idle)
+        stopped = [each for each in sleeping or victims if each.parking is None and (sleeping is None or each.stage is Stage.ASLEEP)]
+        if stopped and head is not None and not head.urgency > 0:
+            awake = [each for each in candidates if each.stage is not Stage.ASLEEP]
+            if (instead := self._sleepers.instead_of_stopping(stopped, wanted, closing, awake, now)) is not None:
+                return instead
+        return sleeping or victims
 
     def _must_wait(self, head: Residency, victims: list[Residency], now: float) -> bool:
         """Return whether a load leaves its victims alone for now. Record those that are blocked."""

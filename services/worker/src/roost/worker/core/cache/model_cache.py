@@ -32,7 +32,7 @@ from roost.worker.core.cache.load_starter import LoadStarter
 from roost.worker.core.cache.residency import CacheEffect, Cause, Lease, Residency, Stage
 from roost.worker.core.cache.shared_ram import RamPlace, SharedRam
 from roost.worker.core.cache.sleep import on_gpus_of, with_more_ram
-from roost.worker.core.cache.sleepers import Sleepers
+from roost.worker.core.cache.sleepers import BusySeconds, Sleepers
 from roost.worker.core.cache.table import ResidencyTable, move_leases, reject_leases
 from roost.worker.core.cache.victims import LeastRecentlyUsed, VictimOrder
 from roost.worker.core.fair.loads import FairLoads
@@ -80,6 +80,7 @@ class ModelCache:
         pools: tuple[MemoryPool, ...] = (),
         max_sleepers: int = 0,
         saved_s: Callable[[Residency], float] = lambda _: 1.0,
+        busy_s: BusySeconds = lambda _residency, _now: math.inf,
         port_of: Callable[[Replica], int] = lambda _: 0,
         aging_s: float = 10.0,
         protect_s: float = PROTECT_S,
@@ -98,7 +99,7 @@ class ModelCache:
         self._is_lru = isinstance(self._order, LeastRecentlyUsed)  # it needs only `last_use`, and no record of requests
         self._keeps = keeps
         self._table = ResidencyTable(self.budget, port_of)
-        self.sleepers = Sleepers(self._table, max_sleepers, saved_s)
+        self.sleepers = Sleepers(self._table, max_sleepers, saved_s, busy_s)
         self._evictor = Evictor(self._table, self._order, keeps, self.sleepers, tasks_of, overdue_after_s)
         self.sizer = None if models is None else ModelSizer(self._table, models, self._evictor.is_protected, may_sleep=max_sleepers > 0)
         self._starter = LoadStarter(self._table, self._evictor, self.sizer, aging_s)

@@ -15,6 +15,9 @@ from roost.worker.core.cache.residency import Residency
 RESIDUE_BYTES: Final = 2_750_000_000  # of each GPU, until measured: what vLLM 0.36 keeps of an H200 for an 8B model
 MAX_RESIDUE_SHARE: Final = 0.25  # of a small GPU
 PARKED_FACTOR: Final = 1.2  # parking those 2.75 GB takes 3.2 GB of RAM
+PINNED_FACTOR: Final = 1.44  # page-locked buffers are rounded up: 22 GiB for 16.4 GB of weights in vllm-project/vllm#48337
+MEASURE_S: Final = 5.0  # between measurements of a server; for a sleeper, that doubles
+MAX_MEASURE_S: Final = 60.0
 
 
 def residue_on(gpu_bytes: int) -> int:

@@ -2,6 +2,7 @@
 
 1. An evicted server sleeps, if the next load fits beside what it keeps.
 2. If that load needs its GPU memory too, it is parked. So is a sleeper that is in a load's way.
+   Without parking, the load first waits for busy servers to sleep, if that is quicker than the starts that it saves.
 3. If either step lacks RAM, sleepers that are worth less are stopped for it. Otherwise the server stops.
 
 A sleeper's worth is the start time that it is expected to save, for each byte of its RAM.
@@ -11,6 +12,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from roost.cluster.catalogue import Catalogue
 from roost.cluster.memory.pools import Holding
 from roost.cluster.sizes import format_size
 from roost.worker.core.cache.residency import CacheEffect, Cause, Park, Residency, Stage
@@ -19,19 +21,26 @@ from roost.worker.core.cache.table import ResidencyTable
 
 NO_SLEEPER_LIMIT: Final = 1024  # the most that --max-sleepers takes; their processes would need terabytes
 RECENT_S: Final = 60.0  # uses within this time count as about equally recent
+RETURN_S: Final = 600.0  # a stopped server costs a start if its model returns within about this time
 MIN_SAVED_S: Final = 0.001
 MIN_UNPARKED: Final = 2  # on each GPU, if they fit
 UNPARKED_SHARE: Final = 0.125  # of a GPU may hold further sleepers' residues
 
+type BusySeconds = Callable[[Residency, float], float]
+
 
 class Sleepers:
-    """Holds those rules. `saved_s` returns by how much a server's wake is quicker than its start."""
+    """Holds those rules.
 
-    def __init__(self, table: ResidencyTable, limit: int, saved_s: Callable[[Residency], float]) -> None:
+    `saved_s` returns by how much a server's wake is quicker than its start, and `busy_s` for how long its requests will keep it awake.
+    """
+
+    def __init__(self, table: ResidencyTable, limit: int, saved_s: Callable[[Residency], float], busy_s: BusySeconds) -> None:
         self.limit = limit
         self._table = table
         self._budget = table.budget
         self._saved_s = saved_s
+        self._busy_s = busy_s
 
     def worth(self, server: Residency, now: float) -> float:
         """Return the seconds of starts that a sleeping server is expected to save in each second, for each byte of its RAM."""
@@ -43,6 +52,33 @@ class Sleepers:
         table = self._table
         asleep = [each for each in table.resident.values() if each.stage is Stage.ASLEEP and each.replica not in table.waiting]
         return sorted(asleep, key=lambda each: (self.worth(each, now), each.last_use))
+
+    def should_write_early(self, server: Residency, catalogue: Catalogue) -> bool:
+        """Return whether to write an awake server's weights now: it is quiet, and there are sleepers or the models do not all fit."""
+        table, budget = self._table, self._budget
+        if server.is_in_use or server.is_pinned or table.waiting or not self.limit:
+            return False
+        if any(each.awake is not None for each in table.resident.values()):
+            return True
+        absent = [spec for spec in catalogue if spec.footprint and spec.footprint.gpus and not table.replicas_of(spec.name)]
+        wanted = [Holding(spec.memory_bytes, spec.footprint) for spec in absent]
+        possible = [each for each in wanted if budget.too_large("", each) is None]
+        held = [each.holding.on(()) for each in table.resident.values()]
+        return bool(possible) and not budget.fits_together([*held, *possible])
+
+    def instead_of_stopping(
+        self, stopped: list[Residency], wanted: Holding, closing: list[Residency], awake: list[Residency], now: float
+    ) -> list[Residency] | None:
+        """Return the `awake` servers whose sleep makes room, if waiting for their requests costs less than the servers `stopped`.
+
+        The list is empty while one of them is still starting, since nothing else loads on its GPU until then. Otherwise return None.
+        """
+        loss_s = sum([min(1.0, RETURN_S * _use_rate(each, now)) * self._saved_s(each) for each in stopped if each.asleep is not None])
+        loading = [each for each in self._table.resident.values() if each.stage is Stage.LOADING and each not in awake]
+        offered = [each for each in (*awake, *loading) if each.asleep is not None or each in loading]
+        cheap = [each for each in offered if not each.is_fixed and self._busy_s(each, now) < loss_s]
+        victims = self._budget.victims_that_sleep(wanted, closing, cheap)
+        return [] if victims and any(each in loading for each in victims) else victims
 
     def evict(
         self, victim: Residency, wanted: Holding, leaving: list[Residency], cause: Cause, now: float, *, may_displace: bool

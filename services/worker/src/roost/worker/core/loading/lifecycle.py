@@ -37,24 +37,11 @@ class ModelLifecycle:
         self._times = times
         self._failures = failures
 
-    def loaded(
-        self,
-        residency: Residency,
-        max_parallel: int,
-        now: float,
-        *,
-        is_timed: bool = True,
-        asleep: Holding | None = None,
-        spare: SpareUse | None = None,
-    ) -> None:
-        """Mark a model as ready for `max_parallel` concurrent requests. Do nothing if its load was cancelled.
-
-        `asleep` is the memory that the model would use while asleep, or None if it has no sleep mode.
-        """
+    def loaded(self, residency: Residency, max_parallel: int, now: float, *, is_timed: bool = True, spare: SpareUse | None = None) -> None:
+        """Mark a model as ready for `max_parallel` concurrent requests. Do nothing if its load was cancelled."""
         if residency.stage is not Stage.LOADING:
             return
         self.loads += 1
-        residency.asleep = residency.asleep or asleep  # a measured value stays
         if residency.awake is not None:
             residency.wake_times_s[residency.wake_kind] = now - residency.load_started_at
             self._times.woke(residency.model, now - residency.load_started_at, now)
