@@ -201,7 +201,7 @@ class Cost:
 
     The request itself waits `queue_s` for a slot (beyond the load), `load_s` for the rest of the model load, `memory_s` for free memory,
     and `first_token_s` for its prefill. Other requests wait `eviction_s` because models are evicted and slots idle during the load, and
-    `crowding_s` because a newly loaded model competes for this worker's slots, or is too short there.
+    `crowding_s` because a newly loaded model competes for this worker's slots, is too short there, or delays its sleepers.
     `cost/work.py` describes the remaining terms.
 
     `load_s` includes fetching the model's files and unloading evicted models. `first_token_s` includes loading a LoRA adapter.

@@ -9,6 +9,7 @@ from placement_cases import GB
 from roost.cluster.decision import Action, PlacementRequest
 from roost.cluster.errors import NoWorkers
 from roost.cluster.memory.pools import Footprint, MemoryPool
+from roost.cluster.models.replicas import merged
 from roost.cluster.models.tiers import FetchRates, Sleeper, StorageTier, StoredModel, WeightsPlace
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
@@ -131,8 +132,8 @@ def test_an_eviction_for_a_wake_up_is_cheaper_only_if_the_victim_can_sleep_too()
     )
     for _ in range(20):
         add_demand(decider, "b")  # all 3 replicas are needed
-    swaps, unloads, loads = (cost_on(decider, name).eviction_s for name in ("swaps", "unloads", "loads"))
-    assert 0.0 < swaps < unloads == loads
+    swaps, unloads, loads = (cost_on(decider, name) for name in ("swaps", "unloads", "loads"))
+    assert 0.0 < swaps.eviction_s < min(unloads.eviction_s, loads.eviction_s + loads.crowding_s - swaps.crowding_s)
 
 
 @pytest.mark.parametrize(("done_bytes", "fits"), [(0, True), (9 * GB, False)])
@@ -210,3 +211,43 @@ def test_a_parked_sleeper_that_can_move_evicts_nothing_while_another_gpu_is_free
     placer = cluster(state).placer
     predicted = placer.plan_context.costs.eviction.predicted_victims(placer.fleet.get("w"), "a")
     assert [each.replica.model for each in predicted] == victims
+
+
+def gpu_worker(node_id, gpus, *statuses, asleep=(), host_bytes=500 * GB, stored=None):
+    """Build the report of a worker whose GPUs each hold one model. `asleep` has each sleeper's name and GPU."""
+    catalogue = (*[replace(each, footprint=Footprint(1, SIZE, 0), download_bytes=0, can_replicate=True) for each in BASES], ADAPTER)
+    sleepers = {name: StoredModel(StorageTier.ASLEEP, GB, 0, Footprint(1, 0, GB, (card,))) for name, card in asleep}
+    used = [SIZE * any(each.footprint.cards == (card,) for each in statuses) for card in range(gpus)]
+    pools = (MemoryPool("host", host_bytes, GB * len(sleepers)), *[MemoryPool(f"gpu{n}", SIZE, used[n]) for n in range(gpus)])
+    by_name = {name: merged([each for each in statuses if each.name == name]) for name in {each.name for each in statuses}}
+    memory = {"memory_capacity_bytes": host_bytes + gpus * SIZE, "memory_used_bytes": sum(used) + GB * len(sleepers), "pools": pools}
+    return worker(node_id, stored=sleepers | (stored or {}), catalogue=catalogue, models=by_name, slots=64, **memory)
+
+
+def on_gpu(name, card, phase=ModelPhase.READY, **fields):
+    return ModelStatus(name, phase, SIZE, footprint=Footprint(1, SIZE, 0, (card,)), **fields)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_start_keeps_off_the_gpu_whose_sleeper_is_in_demand(seed):
+    decider = cluster(gpu_worker("w1", 1, asleep=[("b", 0)]), gpu_worker("w2", 1, asleep=[("c", 0)]), seed=seed)
+    add_demand(decider, "bc"[seed % 2])
+    assert place(decider).worker_id == ("w2", "w1")[seed % 2]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_start_keeps_off_the_worker_whose_ram_is_full_of_sleepers(seed):
+    workers = gpu_worker("full", 1, asleep=[("b", 0)], host_bytes=GB), gpu_worker("ample", 1, asleep=[("c", 0)])
+    assert place(cluster(*workers, seed=seed)).worker_id == "ample"
+
+
+@pytest.mark.parametrize(("ready_in_s", "replica"), [(20.0, 0), (200.0, 2)])
+def test_a_sleeper_behind_a_long_start_is_started_on_another_gpu_of_its_worker(ready_in_s, replica):
+    starting = on_gpu("b", 0, ModelPhase.LOADING, ready_in_s=ready_in_s, queued=1)
+    assert place(cluster(gpu_worker("w", 2, starting, asleep=[("a", 0)]))).replica == replica
+
+
+def test_an_adapters_requests_use_all_replicas_of_a_worker():
+    state = gpu_worker("w", 2, on_gpu("a", 0, max_parallel=4), on_gpu("a", 1, max_parallel=4, number=2), stored={"a-support": LOADED})
+    decider = cluster(replace(state, timings={**state.timings, "a-support": ModelTiming(load_time_s=LOAD_S)}))
+    assert sorted(place(decider, "a-support").replica for _ in range(8)) == [1] * 4 + [2] * 4

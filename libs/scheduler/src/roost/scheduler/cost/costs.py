@@ -289,6 +289,7 @@ class CostModel:
         crowding_s = 0.0
         if queue_s + load_s + memory_s + work_s + eviction_s < at_most:
             crowding_s = self._fleet.rules.charge("crowding-cost", self.crowding_s(candidate, model, load_s, forecast))
+            crowding_s += self.eviction.sleepers_delay_s(candidate, model)
         crowding_s += self._short_context_s(candidate, model, load_s)
         return ready.with_load(queue_s, load_s, memory_s, eviction_s, crowding_s), estimate
 

@@ -29,6 +29,7 @@ from roost.scheduler.state.occupancy import ahead_and_free, ahead_in_turns, coun
 from roost.scheduler.tuning.values import Tuning
 
 _DISK = StorageTier.DISK  # cached: enum member lookup is slow
+MAX_WAKE_S = 15.0  # a report does not tell a start from a wake, but only a start takes longer
 NEVER_MEASURED = ModelTiming()
 NO_TIMINGS: Mapping[ModelOrReplica, ModelTiming] = {}
 
@@ -248,6 +249,8 @@ class WaitEstimator:
         tier = self.loads.tier(candidate, model)
         if tier is _DISK:
             return _Load(self.loads.disk_load_s(candidate, model) + memory_s, memory_s)
+        if tier is StorageTier.ASLEEP:
+            memory_s = max(memory_s, _start_beside_s(candidate, model, now))
         fetch_s = self.loads.fetch_s(candidate, model, tier)
         memory_s = max(0.0, memory_s - fetch_s)  # a fetch needs no memory, so it overlaps that wait
         return _Load(self.loads.full_load_s(candidate, model) + memory_s, memory_s, fetch_s, tier)
@@ -385,6 +388,18 @@ def _holding_on(candidate: Candidate, model: str, known: CatalogueModel) -> Hold
     if former is not None and len(former.cards) == known.footprint.gpus:
         return holding_of(known).on(former.cards)
     return holding_of(known).avoiding(worker.sibling_cards(replica))
+
+
+def _start_beside_s(candidate: Candidate, model: str, now: float) -> float:
+    """Return the rest of a start on a sleeper's GPUs, which its wake must wait for. One that is overdue has lost its turn."""
+    worker = candidate.host
+    stored = worker.state.stored.get(candidate.replica_of(model).key)
+    if stored is None or stored.footprint is None or stored.sleeper.can_move:
+        return 0.0
+    cards = set(stored.footprint.cards)
+    beside = [each for each in worker.loading_into_memory() if each.footprint is not None and not cards.isdisjoint(each.footprint.cards)]
+    left_s = max([each.ready_in_s for each in beside if not each.overdue_s], default=0.0) - worker.entry.age_s(now)
+    return left_s if left_s > MAX_WAKE_S else 0.0
 
 
 def _round_size(candidate: Candidate) -> float:

@@ -24,6 +24,7 @@ from roost.scheduler.cost.eviction_prices import EvictionPrices, ModelUsage
 from roost.scheduler.cost.memory import EvictionCache, EvictionForecast, ExpectedMemory, Residents, Victim, preference_of
 from roost.scheduler.cost.queueing_theory import finished_s
 from roost.scheduler.cost.shared_ram import SharedRamCosts, combined
+from roost.scheduler.cost.sleepers import SleeperCosts
 from roost.scheduler.cost.turns import TaskHold
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.fleet import Fleet
@@ -43,6 +44,7 @@ class EvictionCosts:
         self.demand = estimates.demand
         self.prices = EvictionPrices(fleet, estimates)
         self.shared_ram = SharedRamCosts(fleet, estimates)
+        self._sleepers = SleeperCosts(fleet, estimates)
         self._tuning = fleet.tuning
         self._fleet = fleet
 
@@ -140,10 +142,16 @@ class EvictionCosts:
         named = sorted(self._residents(worker).surplus, key=lambda replica: worker.reserved.count_for(replica) > 0)
         if worker.has_several_gpus:
             idle = [each for each in self.victims(worker) if not each.is_protected]
-            options = self.victims_by_card(candidate, model, idle).values()
-            cheapest = min(options, key=lambda victims: math.fsum([each.cost_s for each in victims]), default=())
+            options = self.victims_by_card(candidate, model, idle).items()
+            _, cheapest = min(options, key=lambda option: self._cost_on_card_s(candidate, model, *option), default=(ANY_CARD, ()))
             named = [each.replica for each in cheapest] + named
         return tuple(dict.fromkeys(named))[:MAX_NAMED_VICTIMS]
+
+    def _cost_on_card_s(self, candidate: Candidate, model: str, card: int, victims: Sequence[Victim]) -> float:
+        cost_s = math.fsum([each.cost_s for each in victims])
+        if self._sleepers.is_start_among_sleepers(candidate, model):
+            cost_s += self._sleepers.blocked_s(candidate, model, (card,), victims, self.now)
+        return cost_s
 
     # --- the victims that the worker picks ---
 
@@ -247,9 +255,6 @@ class EvictionCosts:
     def forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast:
         """Return the wait for memory, and the delay to other requests, if the worker evicted models to make room for `model`."""
         worker = candidate.host
-        is_asleep = bool(worker.sleepers) and candidate.replica_of(model) in worker.sleepers
-        if is_asleep and (victims := self.predicted_victims(candidate, model)):
-            return self._wake_forecast(worker, model, victims)
         if self.shared_ram.lacks_ram(candidate, model):
             return self._shared_forecast(candidate, model)
         forecasts = self._cache_for(worker).forecasts
@@ -277,15 +282,15 @@ class EvictionCosts:
             return NO_EVICTION._replace(memory_s=self.estimates.mixed_service_s(candidate, model))
         return combined([self._forecast_of(owner, [victim], model) for owner, victim in victims])
 
-    def _wake_forecast(self, worker: Candidate, model: str, victims: Sequence[Victim]) -> EvictionForecast:
-        """Estimate the cost of evicting `victims` to wake `model` from sleep mode."""
-        forecast = self._forecast_of(worker, victims, model)
-        # Both the number of delayed requests and their wait shrink with the downtime, so the share is squared. A load from disk gets no
-        # such discount, because it occupies the GPUs on which the evicted model must wake.
-        share = max([self.estimates.loads.downtime_share(worker, victim.replica.model, model) for victim in victims])
-        tasks_s = self.prices.tasks_delay_s(forecast.holds)  # already priced by the time to wake
-        eviction_s = tasks_s + max(0.0, forecast.eviction_s - tasks_s) * share * share
-        return forecast._replace(eviction_s=eviction_s, own_s=forecast.own_s * share * share)
+    def sleepers_delay_s(self, candidate: Candidate, model: str) -> float:
+        """Return the total delay that a load would cause the requests for the worker's sleepers."""
+        if not self._sleepers.is_start_among_sleepers(candidate, model):
+            return 0.0
+        victims = self.predicted_victims(candidate, model) or ()
+        cards: Iterable[int] = [card for each in victims if each.holding.footprint is not None for card in each.holding.footprint.cards]
+        if not cards and (footprint := self.likely_footprint(candidate, model)) is not None:
+            cards = footprint.cards or range(footprint.gpus)
+        return self._sleepers.blocked_s(candidate, model, cards, victims, self.now) + self._sleepers.lost_s(candidate, model, self.now)
 
     def _forecast_of(self, worker: Candidate, victims: Iterable[Victim], loaded_model: str) -> EvictionForecast:
         """Add up the cost of evicting `victims` from the worker for a load of `loaded_model`."""

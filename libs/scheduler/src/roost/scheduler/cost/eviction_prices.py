@@ -86,7 +86,7 @@ class EvictionPrices:
         is_last_in_use = usage.replicas <= 1 and status is not None and status.in_flight + status.queued > 0
         if not ((waiting or is_last_in_use) and self._fleet.rules.apply("replacement-cost")):
             return self.cost_s(candidate, model, usage)
-        load_s = self._estimates.loads.disk_load_s(candidate, model)
+        load_s = self._estimates.loads.return_s(candidate, model)
         # The new model loads and stays for its minimum time. Then another worker finishes its running requests and reloads this one.
         downtime_s = (2.0 + self._tuning.residency_loads) * load_s + drain_s(usage.service_s, candidate.slots_for(model))
         return eviction_delay_s(usage.rate, downtime_s, waiting) / max(1, usage.replicas) + self._tasks_cost_s(candidate, model)
@@ -100,7 +100,7 @@ class EvictionPrices:
         if to_self_s:
             # That user sends nothing meanwhile, and later waits for at most one reload. The bound is smooth, so that the model with
             # the least demand is still the cheapest.
-            load_s = self._estimates.loads.disk_load_s(candidate, model)
+            load_s = self._estimates.loads.return_s(candidate, model)
             to_self_s = to_self_s * load_s / (to_self_s + load_s)
         return tasks_s + others_share * rate_s, to_self_s
 
@@ -117,21 +117,21 @@ class EvictionPrices:
         busy_slots = usage.rate * usage.service_s
         other_slots = (usage.replicas - 1) * slots
         if busy_slots > self._tuning.spare_utilization * other_slots:
-            return eviction_delay_s(usage.rate / usage.replicas, self._estimates.loads.disk_load_s(candidate, model))
+            return eviction_delay_s(usage.rate / usage.replicas, self._estimates.loads.return_s(candidate, model))
         if other_slots > self._tuning.few_slots:
             return 0.0
         # With few slots, requests wait well below full utilization.
         more_waiting = mean_waiting(busy_slots, other_slots) - mean_waiting(busy_slots, other_slots + slots)
         if more_waiting <= self._tuning.few_slots_extra_queue:
             return 0.0
-        load_s = self._estimates.loads.disk_load_s(candidate, model)
+        load_s = self._estimates.loads.return_s(candidate, model)
         return min(more_waiting * load_s, eviction_delay_s(usage.rate / usage.replicas, load_s))
 
     def _contention_cost_s(self, candidate: Candidate, model: str, usage: ModelUsage) -> float:
         """Return how much more the model's requests would delay each other on the other replicas, until this one could be back."""
         load = load_of(model, self._fleet, self._estimates, self.now)
         loss = load.delay(usage.replicas - 1) - load.delay(usage.replicas)
-        return loss * self._estimates.loads.disk_load_s(candidate, model) if loss > self._tuning.few_slots_extra_queue else 0.0
+        return loss * self._estimates.loads.return_s(candidate, model) if loss > self._tuning.few_slots_extra_queue else 0.0
 
     def _useless(self, candidate: Candidate, model: str) -> AbstractSet[str]:
         """Return the places of the replicas that are too short for this one's prompts, or are stuck while another works.

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.model_spec import GGUF_ENGINES, is_external
 from roost.cluster.models.tiers import EXTERNAL, WAKE_BYTES_PER_S, StorageTier
+from roost.cluster.replica import model_of
 from roost.cluster.tracking.stored_models import has_adapter_loaded, tier_on
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelTiming, WorkerState
@@ -18,6 +19,7 @@ from roost.scheduler.tuning.values import Tuning
 
 _DISK = StorageTier.DISK  # cached: enum member lookup is slow
 _NO_TIMING = ModelTiming()
+_NO_ENGINES = frozenset[str]()
 
 
 class LoadEstimates:
@@ -104,25 +106,28 @@ class LoadEstimates:
         wake_s = _reported_wake_s(self._view.entries[sleeping_on[0]].state, model)
         return min(load_s, wake_s or self._size_bytes(candidate, model) / WAKE_BYTES_PER_S)
 
+    def sleeping_engines(self, candidate: Candidate) -> frozenset[str]:
+        """Return the engines of the worker's servers that sleep or have woken."""
+        worker = candidate.host
+        if not (worker.state.pools or worker.sleepers):  # only a server on GPUs sleeps
+            return _NO_ENGINES
+        if worker.sleeping_engines is None:
+            woken = [model_of(name) for name, timing in worker.state.timings.items() if timing.wake_time_s]
+            entries = [catalogue_entry(self._view, worker, name) for name in (*woken, *[each.model for each in worker.sleepers])]
+            return worker.cache_sleeping_engines(frozenset([each.engine for each in entries if each is not None]))
+        return worker.sleeping_engines
+
+    def sleeps(self, candidate: Candidate, model: str) -> bool:
+        """Return whether a model is expected to sleep when the worker evicts it, because servers of its engine have slept there."""
+        engines = self.sleeping_engines(candidate)
+        return bool(engines) and (known := catalogue_entry(self._view, candidate, model)) is not None and known.engine in engines
+
     def return_s(self, candidate: Candidate, model: str) -> float:
-        """Return the seconds that a model needs to come back after an eviction. One that has woken on this worker will sleep again."""
+        """Return the seconds that a model needs to come back after an eviction: a sleep and a wake, or else a load."""
         load_s = self.disk_load_s(candidate, model)
-        timing = candidate.state.timings.get(model, _NO_TIMING)
-        return min(load_s, timing.unload_time_s + timing.wake_time_s) if timing.wake_time_s else load_s
-
-    def downtime_share(self, candidate: Candidate, victim: str, sleeper: str) -> float:
-        """Estimate how long an evicted model would be unavailable, as a fraction (at most 1.0) of its `return_s`.
-
-        The model `victim` is evicted so that the model `sleeper` can wake from sleep mode. If both use the same engine, `victim` is assumed
-        to sleep too, so it can come back faster.
-        """
-        known, sleeping = catalogue_entry(self._view, candidate, victim), catalogue_entry(self._view, candidate, sleeper)
-        if known is None or sleeping is None or known.engine != sleeping.engine:
-            return 1.0
-        # The models swap and swap back: 2 sleeps and 2 wake-ups.
-        downtime_s = 2.0 * (self.unload_s(candidate, sleeper) + self._wake_s(candidate, sleeper))
-        load_s = self.return_s(candidate, victim)
-        return downtime_s / load_s if downtime_s < load_s else 1.0
+        if not self.sleeps(candidate, model):
+            return load_s
+        return min(load_s, self.unload_s(candidate.host, model) + self._wake_s(candidate.host, model))
 
     def needs_memory_soon(self, candidate: Candidate, model: str) -> bool:
         """Return whether to set memory aside now for a model that the worker is downloading or loading.
@@ -139,9 +144,10 @@ class LoadEstimates:
 
     def adapter_load_s(self, candidate: Candidate, adapter: str) -> float:
         """Return the time to load a LoRA adapter into its base model on the worker; 0.0 if the adapter is loaded."""
-        if has_adapter_loaded(candidate.state, adapter):
+        state = candidate.host.state  # a worker does not report which of its replicas have the adapter
+        if has_adapter_loaded(state, adapter):
             return 0.0
-        known, timing = catalogue_entry(self._view, candidate, adapter), candidate.state.timings.get(adapter, _NO_TIMING)
+        known, timing = catalogue_entry(self._view, candidate, adapter), state.timings.get(adapter, _NO_TIMING)
         if known is not None and known.is_variant:
             return 0.0
         return timing.load_time_s or (0.0 if known is None else known.load_time_s) or self._tuning.default_adapter_load_s

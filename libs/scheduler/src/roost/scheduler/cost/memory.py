@@ -221,7 +221,7 @@ class HeldMemory:
 
 
 def preference_of(
-    state: WorkerState, statuses: Collection[ModelStatus], catalogue: Mapping[str, CatalogueModel], sleepers: Iterable[Replica]
+    state: WorkerState, statuses: Collection[ModelStatus], catalogue: Mapping[str, CatalogueModel], sleepers: Collection[Replica]
 ) -> CardPreference:
     """Return how a worker chooses among its GPUs."""
     placed = [(each.footprint.cards, each) for each in statuses if each.footprint is not None]
@@ -229,7 +229,9 @@ def preference_of(
     held = {each.name for each in statuses} | {each.model for each in sleepers}
     listed = islice(catalogue.values(), MAX_ABSENT)
     absent = [each.footprint.gpu_sizes for each in listed if each.footprint is not None and each.name not in held and not each.base]
-    return card_preference([pool.capacity_bytes for pool in state.pools[1:]], running, absent)
+    footprints = [(state.stored[each.key].footprint, catalogue[each.model].footprint) for each in sleepers if each.model in catalogue]
+    sleeping = [(asleep.cards, awake.gpu_bytes) for asleep, awake in footprints if asleep is not None and awake is not None]
+    return card_preference([pool.capacity_bytes for pool in state.pools[1:]], running, sleeping, absent)
 
 
 def _unlisted_as_free(state: WorkerState, statuses: Iterable[ModelStatus]) -> FreeMemory:

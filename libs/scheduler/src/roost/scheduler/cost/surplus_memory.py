@@ -13,6 +13,7 @@ from typing import NamedTuple
 from roost.cluster.decision import NO_TENANT, PlacementRequest, Tenant
 from roost.cluster.replica import Replica
 from roost.cluster.tracking.worker_memory import empty_memory
+from roost.cluster.work import NO_WORK
 from roost.scheduler.cost.eviction import EvictionCosts
 from roost.scheduler.cost.memory import Victim
 from roost.scheduler.state.candidate import Candidate
@@ -111,7 +112,7 @@ class _Census(NamedTuple):
     spares: int
     with_room: int  # the models in use that have no replica, and fit into free memory
     left_bytes: float  # if each model in use had one replica; negative if they do not all fit
-    is_backed_up: bool  # some model's queue takes much longer than a load
+    is_backed_up: bool  # some model's queue takes much longer than its swap
     tenants_of: dict[str, list[Tenant]]
     held_bytes: dict[str, float]  # by tenant name
 
@@ -123,7 +124,7 @@ class MemoryClaims:
       The first is one that works. A stuck replica, or one that is still loading, gives way before any that serves requests.
     - That holds while there are enough replicas and enough bytes for each model in use to have one. Otherwise the models take turns in any
       case, and would leave a busy one a single replica. Spares then keep up to `spare_replica_share` of all, and prices decide the rest.
-      They may also grow to that share while a queue takes much longer than a load, or first replicas that fill the memory would starve it.
+      They may also grow to that share while a queue takes much longer than a swap, or first replicas that fill the memory would starve it.
     - A tenant's first replica displaces the models of a tenant that holds more memory for its weight, and not those of one that holds less.
     """
 
@@ -132,6 +133,7 @@ class MemoryClaims:
         self._fleet = fleet
         self._eviction = eviction
         self._used_at: dict[tuple[str, Tenant], float] = {}
+        self._backed_up_at: dict[str, float] = {}
         self._cached = _Census(-math.inf, frozenset(), 0, 0, 0, 0, False, {}, {})
 
     def record_use(self, model: str, tenant: Tenant) -> None:
@@ -189,14 +191,23 @@ class MemoryClaims:
         share = self._tuning.spare_replica_share * census.replicas
         return spares > share or (do_all_fit and (spares >= share or not census.is_backed_up))
 
-    def _is_backed_up(self, model: str) -> bool:
-        """Return whether the model's ready replicas need more than `in_use_loads` load times for its queued requests."""
+    def _is_backed_up(self, model: str, since: float) -> bool:
+        """Return whether the model's requests wait for its ready replicas for more than `in_use_loads` of its swaps.
+
+        If it sleeps, that counts for as long as a model stays in use. A spare's start is then not cancelled for a sleeper's wake.
+        """
         estimates, holders = self._eviction.estimates, list(self._fleet.ready_on(model).values())
-        queued = self._eviction.demand.queued(model) + sum([each.state.models[model].queued for each in holders])
-        if not (holders and queued):
-            return False
+        if not holders:
+            return self._backed_up_at.get(model, -math.inf) >= since
+        statuses = [each.state.models[model] for each in holders]
+        queued = self._eviction.demand.queued(model) + sum([each.queued for each in statuses])
         slots, service_s = sum([each.slots_for(model) for each in holders]), estimates.model_service_s(holders[0], model)
-        return queued > slots and queued * service_s > slots * self._tuning.in_use_loads * estimates.loads.disk_load_s(holders[0], model)
+        in_servers_s = min([(each.work or NO_WORK).prefill_s for each in statuses])
+        wait_s = in_servers_s + (queued * service_s / slots if queued > slots else 0.0)
+        is_long = wait_s > self._tuning.in_use_loads * estimates.loads.return_s(holders[0], model)
+        if is_long and estimates.loads.sleeps(holders[0], model):
+            self._backed_up_at[model] = self._eviction.now
+        return is_long or self._backed_up_at.get(model, -math.inf) >= since
 
     def _size_of(self, model: str) -> int:
         return min([self._eviction.estimates.size_bytes(group.members[0], model) for group in self._fleet.groups_for(model)], default=0)
@@ -330,10 +341,10 @@ class MemoryClaims:
         competing = frozenset([model for model in in_use if fleet.groups_for(model) and not fleet.is_external(model)])
         capacity_bytes = sum([(each.state.memory_capacity_bytes or math.inf) - each.unusable_bytes for each in fleet.candidates()])
         left_bytes = capacity_bytes - sum([self._size_of(model) for model in competing])
-        is_backed_up = any(self._is_backed_up(model) for model in competing)
+        backed_up = [model for model in competing if self._is_backed_up(model, since)]
         spares = replicas - len(model_bytes)
         with_room = self._count_with_room([model for model in competing if model not in model_bytes])
-        return _Census(now, competing, replicas, spares, with_room, left_bytes, is_backed_up, tenants_of, held_bytes)
+        return _Census(now, competing, replicas, spares, with_room, left_bytes, bool(backed_up), tenants_of, held_bytes)
 
     def _count_with_room(self, models: list[str]) -> int:
         """Count the models that one of the emptiest workers could load without an eviction."""

@@ -50,7 +50,7 @@ class StarvationDeadlines:
             if not 0 <= now - self._as_of <= CACHE_TTL_S:
                 self._count(now)
             oversubscription = (len(self._loaded) + waiting) / max(1.0, self._model_capacity)
-            load_s, service_s = self._estimates.loads.disk_load_s(candidate, model), self._estimates.model_service_s(candidate, model)
+            load_s, service_s = self._estimates.loads.replica_load_s(candidate, model), self._estimates.model_service_s(candidate, model)
             stretches_to_s = 0.0 if self._all_fit else self._tuning.starvation_stretch_share * longest_wait_s
             fair_s = deadline_s(load_s, service_s, candidate.slots_for(model), oversubscription, stretches_to_s, tuning=self._tuning)
             return min(fair_s, self._tuning.starvation_latest_share * longest_wait_s)
@@ -59,7 +59,7 @@ class StarvationDeadlines:
     def turn_s(self, model: str) -> float:
         """Return the least time for which a load of the model holds memory: the load and 1 response. 0.0 if no worker can load it."""
         for group in self._fleet.groups_for(model):
-            return self._estimates.loads.disk_load_s(group.members[0], model) + self._estimates.model_service_s(group.members[0], model)
+            return self._estimates.loads.replica_load_s(group.members[0], model) + self._estimates.model_service_s(group.members[0], model)
         return 0.0
 
     def _count(self, now: float) -> None:

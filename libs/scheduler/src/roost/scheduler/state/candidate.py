@@ -125,6 +125,7 @@ class Candidate:
         "sent",
         "service_time_s",
         "sleepers",
+        "sleeping_engines",
         "speeds",
         "state",
         "statuses",
@@ -265,6 +266,7 @@ class Candidate:
         self.held_memory: HeldMemory | None = None
         self.expected_memory: ExpectedMemory | None = None  # computed lazily by `EvictionCosts`, as is the next
         self.residents: Residents | None = None
+        self.sleeping_engines: frozenset[str] | None = None  # computed lazily by `LoadEstimates`
         self.unshared: AbstractSet[Replica] | None = None  # computed lazily by `requests_if_alone`
         self._count_load()
 
@@ -385,6 +387,10 @@ class Candidate:
     def cache_residents(self, residents: Residents) -> Residents:
         self.residents = residents
         return residents
+
+    def cache_sleeping_engines(self, engines: frozenset[str]) -> frozenset[str]:
+        self.sleeping_engines = engines
+        return engines
 
     def cache_unshared(self, names: AbstractSet[Replica]) -> AbstractSet[Replica]:
         self.unshared = names

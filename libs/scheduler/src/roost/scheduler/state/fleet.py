@@ -26,7 +26,7 @@ from roost.scheduler.state.replica_entries import is_outdated, replica_entry
 from roost.scheduler.state.reported_conversations import ReportedConversations
 from roost.scheduler.state.reservations import Reservations
 from roost.scheduler.state.stuck_replicas import StuckReplicas
-from roost.scheduler.state.vacancies import vacancy_on
+from roost.scheduler.state.vacancies import vacancies_on
 from roost.scheduler.tuning.rules import RuleSwitches
 from roost.scheduler.tuning.values import Tuning
 
@@ -118,16 +118,20 @@ class Fleet:
 
     def loader_on(self, worker: Candidate, model: str) -> Candidate | None:
         """Return the candidate by which to price a load of the model on this worker, or None if it can start no further replica."""
-        if not (worker.has_or_loads(model) or model in worker.replicated):
-            return worker
-        if worker.state.failing and self.is_in_backoff(further_replicas(model), worker):
-            return None
-        return vacancy_on(worker, model)
+        return next(iter(self.loaders_on(worker, model)), None)
+
+    def loaders_on(self, worker: Candidate, model: str) -> Sequence[Candidate]:
+        """Return each way to load the model on this worker. A sleeper is bound to its GPUs, so a start on others is one too."""
+        is_first = not (worker.has_or_loads(model) or model in worker.replicated)
+        if is_first and not (worker.has_several_gpus and Replica(model) in worker.sleepers):
+            return (worker,)
+        is_failing = bool(worker.state.failing) and self.is_in_backoff(further_replicas(model), worker)
+        found = [] if is_failing else vacancies_on(worker, model)
+        return found or ((worker,) if is_first else ())
 
     def loaders(self, model: str) -> list[Candidate]:
-        """Return the result of `loader_on` for each worker that can load the model, or another replica of it."""
-        found = [self.loader_on(each, model) for group in self.groups_for(model) for each in group.members]
-        return [each for each in found if each is not None]
+        """Return `loaders_on` for all workers that can load the model, or another replica of it."""
+        return [loader for group in self.groups_for(model) for each in group.members for loader in self.loaders_on(each, model)]
 
     def candidates(self) -> Iterable[Candidate]:
         """Return all workers that can take new requests, in the order in which they joined."""

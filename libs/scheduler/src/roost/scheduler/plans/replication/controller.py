@@ -240,7 +240,8 @@ class ReplicaController(Plan):
             return None
         speed = self._work.relative_speed(target, model)
         load_s = self._costs.estimates.loads.full_load_s(target, model)
-        if not speed or delay.total_s * speed / (replicas + speed) < self._tuning.free_replica_loads * load_s:
+        cost_s = self._tuning.free_replica_loads * load_s + self._costs.eviction.sleepers_delay_s(target, model)
+        if not speed or delay.total_s * speed / (replicas + speed) < cost_s:
             return None
         why = f"its requests delayed each other by {delay.total_s:.1f} s in {now - delay.since:.1f} s, and a load takes {load_s:.1f} s"
         return PlannedLoad(target.place, model, why, evicts_no_other=True)
@@ -275,7 +276,8 @@ class ReplicaController(Plan):
             return None
         delay.next_check_at = now + RECHECK_S
         target = self._extra.target(request, proposed, now, may_replace=delay.total_s >= load_s) if self._uses_surplus_memory else None
-        if target is not None and self._rules.apply("spare-replica"):
+        is_worth_it = target is not None and delay.total_s >= self._costs.eviction.sleepers_delay_s(target, model)
+        if target is not None and is_worth_it and self._rules.apply("spare-replica"):
             return self._in_surplus_memory(target, model, f"{delay.describe(now)}, a load takes {load_s:.1f} s", now)
         if not self._rebalances or proposed or delay.total_s < load_s:
             return None

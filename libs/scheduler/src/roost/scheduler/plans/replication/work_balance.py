@@ -100,13 +100,14 @@ class WorkBalance:
         drain_s = max([victim.evictable_in_s for victim in victims])
         load_s = self._estimates.loads.full_load_s(candidate, model)
         lost_s = math.fsum([destroyed_s(candidate.record_of(each.replica), each.replica.model, self._estimates) for each in victims])
+        lost_s += self._eviction.sleepers_delay_s(candidate, model)
         return gain * (window_s - drain_s - load_s) - self._tuning.replacement_margin * (loss * window_s + lost_s + load_s)
 
     def _loss(self, candidate: Candidate, model: str, now: float) -> float:
         """Return the delay per second that a model's requests would gain with one replica less."""
         replicas = len(self._fleet.ready_on(model))
         if replicas <= 1:
-            return self._eviction.demand.rate(model, now) * self._estimates.loads.disk_load_s(candidate, model)
+            return self._eviction.demand.rate(model, now) * self._estimates.loads.return_s(candidate, model)
         other_load = load_of(model, self._fleet, self._estimates, now)
         return other_load.delay(replicas - 1) - other_load.delay(replicas)
 
@@ -135,7 +136,7 @@ class WorkBalance:
         if self._costs.claims.keeps_from_spare(model):
             return True
         demand = self._eviction.demand
-        active_share = demand.active_share(model, now, pause_s=self._estimates.loads.disk_load_s(candidate, model))
+        active_share = demand.active_share(model, now, pause_s=self._estimates.loads.return_s(candidate, model))
         return active_share * demand.rate(model, now) * demand.window_s > 1.0
 
     def _all_have_places(self, candidate: Candidate, victims: Sequence[Victim], now: float) -> bool:
@@ -165,6 +166,7 @@ class WorkBalance:
             if is_own and (own is None or not other.has_several_gpus):
                 continue
             idle = [each for each in self._eviction.victims(other) if not each.is_protected and each.replica.model != busy_model]
+            idle = [each for each in idle if not self._costs.claims.keeps_from_spare(each.replica.model)]  # the spare would go instead
             avoided = own.cards if is_own and own is not None else ()
             for card, victims in self._eviction.victims_by_card(holder if is_own else other, model, idle, avoided).items():
                 if self._tuning.replacement_margin * math.fsum([each.cost_s for each in victims]) < cost_s:

@@ -118,7 +118,7 @@ class LateBinding:
         """
         if request.tenant is None or not self._fleet.rules.apply("tenant-binding"):
             return math.inf
-        return self._tuning.tenant_batch_loads * self._costs.estimates.loads.disk_load_s(candidate, request.model)
+        return self._tuning.tenant_batch_loads * self._costs.estimates.loads.return_s(candidate, request.model)
 
     def _max_worker_wait_s(self, candidate: Candidate, request: PlacementRequest, queue_state: QueueState) -> float:
         """Return how many seconds of work may queue on the worker before further requests are kept in the scheduler's queue.

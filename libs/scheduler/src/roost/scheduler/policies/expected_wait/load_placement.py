@@ -6,6 +6,7 @@ A cluster of up to FULL_SCAN_WORKERS workers is scanned completely.
 """
 
 import math
+from collections.abc import Iterator
 
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.replica import worker_of
@@ -63,10 +64,8 @@ class LoadPlacement:
         model, fits = request.model, self._costs.eviction.fits_without_eviction
         best: Best | None = None
         seen: list[Candidate] = []
-        for listed in self._with_holders(self.shortlist(request), request, caches):
-            candidate = self._costs.eviction.loader_for(listed, request) if listed.state.shared_ram_id else listed
-            candidate = candidate and self._fleet.loader_on(candidate, model)
-            if candidate is None or candidate in seen or (without_eviction and not fits(candidate, model)):
+        for candidate in self._loaders(request, caches):
+            if candidate in seen or (without_eviction and not fits(candidate, model)):
                 continue
             seen.append(candidate)
             cost, estimate = self._costs.of(candidate, request, at_most, caches)
@@ -77,6 +76,12 @@ class LoadPlacement:
                 best = Best(candidate, cost)
                 at_most = total_s
         return best
+
+    def _loaders(self, request: PlacementRequest, caches: CacheLocations | None) -> Iterator[Candidate]:
+        for listed in self._with_holders(self.shortlist(request), request, caches):
+            worker = self._costs.eviction.loader_for(listed, request) if listed.state.shared_ram_id else listed
+            if worker is not None:
+                yield from self._fleet.loaders_on(worker, request.model)
 
     def _with_holders(self, shortlist: list[Candidate], request: PlacementRequest, caches: CacheLocations | None) -> list[Candidate]:
         """Add the workers that have kept the request's conversation without its model."""

@@ -271,7 +271,9 @@ class ModelSizer:
             return None
         running = [(each.cards, max(len(each.leases), each.stage is Stage.LOADING)) for each in table.resident.values()]
         absent = [each.footprint.gpu_sizes for each in self._unloaded(replica.model).values() if each.footprint is not None]
-        return card_preference([pool.capacity_bytes for pool in table.budget.pools[1:]], running, absent)
+        awake = [each.awake.footprint for each in table.resident.values() if each.awake is not None and each.stage is not Stage.LOADING]
+        sleeping = [(each.cards, each.gpu_bytes) for each in awake if each is not None]
+        return card_preference([pool.capacity_bytes for pool in table.budget.pools[1:]], running, sleeping, absent)
 
     def _unloaded(self, name: str) -> dict[str, Holding]:
         table = self._table

@@ -130,7 +130,8 @@ class CommandEngine:
         """Add the time to read the weights to a known server's start-up time. Its reserved memory says little about its weights."""
         if (preset := PRESETS.get(spec.preset or server_kind(spec))) is None:
             return expected_load_s(spec)
-        return preset.start_s + self._context.weights_bytes(spec) / READ_BYTES_PER_S
+        start_s = 0.0 if spec.base else preset.start_s  # an adapter is loaded into a running server
+        return start_s + self._context.weights_bytes(spec) / READ_BYTES_PER_S
 
     async def supports_chat(self, spec: ModelSpec) -> bool:
         del spec
