@@ -6,15 +6,14 @@ from random import Random
 import pytest
 
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
-from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND
 from roost.cluster.worker_state import CatalogueModel, Liveness
 from roost.lab.capacity.batches import turns_of
-from roost.lab.capacity.changes import ClusterChange, replay, workers_with
+from roost.lab.capacity.changes import ClusterChange, replay
 from roost.lab.capacity.history import history_of
 from roost.sim import Ask, Reports, Simulation
 from roost.sim.batching.server import BatchingServer
-from roost.v1.records_pb2 import ModelEvent, RecordedRequest
+from roost.v1.records_pb2 import RecordedRequest
 
 
 def chats(count=8, turns=25):
@@ -99,19 +98,6 @@ def test_a_cluster_of_external_servers_is_replayed():
     replayed = history_of(requests, [], replace(state, models=(external,)), 10_000.0)
     assert replayed.servers
     assert replay(replayed, ClusterChange("", workers=1)).mean_wait_s > replay(replayed, ClusterChange("", workers=3)).mean_wait_s
-
-
-@pytest.mark.parametrize("has_slept", [False, True])
-@pytest.mark.parametrize(("gpus", "sleepers"), [(1, 4), (8, 32)])
-def test_as_many_models_may_sleep_as_on_a_real_worker(gpus, sleepers, has_slept):
-    requests, state = recorded(chats(count=1, turns=60), 1)
-    [worker] = state.workers
-    pools = (MemoryPool("host", 10**12), *[MemoryPool(f"gpu{number}", 80 * 10**9) for number in range(gpus)])
-    state = replace(state, workers=(replace(worker, state=replace(worker.state, pools=pools)),))
-    wake = ModelEvent(at=1000.0, worker=worker.state.node_id, model=requests[0].model, event="woke", seconds=1.0)
-    past = history_of(requests, [wake] if has_slept else [], state, 10_000.0)
-    [simulated] = workers_with(ClusterChange("", sleeps=not has_slept), past)
-    assert simulated.capacity.max_sleepers == sleepers
 
 
 def test_turns_are_linked_by_their_cached_tokens_and_a_shared_prefix_is_left_out():

@@ -20,7 +20,7 @@ def run(memory_bytes, trace):
     [machine] = simulation.machines
     resident = list(machine.core.cache.resident)
     assert sum(each.size_bytes for each in resident) <= memory_bytes
-    return machine.all_loads, {each.model: each.option.tokens for each in resident}
+    return machine.runs[0].loads, {each.model: each.option.tokens for each in resident}
 
 
 def test_a_model_restarts_only_for_a_request_that_outgrows_its_cache():

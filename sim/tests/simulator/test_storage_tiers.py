@@ -4,10 +4,11 @@ import random
 
 import pytest
 
-from roost.sim import Ask, Simulation, Storage, equal_models, exponential, kill_worker, poisson, restart_worker, zipf
+from roost.sim import Ask, Simulation, SleepMode, Storage, equal_models, exponential, kill_worker, poisson, restart_worker, zipf
 
 GB = 1_000_000_000
 SIZE, LOAD_S, HUB_S, PEER_S = 16 * GB, 60.0, 160.0, 12.8
+SLEEP = SleepMode(256 * GB)
 PLANES = pytest.mark.parametrize(
     "plane",
     [{"plane": "central"}, {"plane": "gossip", "gossip_model": "protocol"}, {"plane": "gossip", "gossip_model": "drawn"}],
@@ -19,6 +20,10 @@ def simulation(storage, models=2, **settings):
     """Build a cluster whose workers each have one GPU, which holds one model."""
     common = {"slots": 4, "gpus": 1, "host_bytes": 128 * GB, "load": LOAD_S, "service": 1.0, "may_queue": True}
     return Simulation(**common | settings, models=equal_models(models, 4, SIZE), storage=storage)
+
+
+def weights(models, size_bytes):
+    return {spec.name: size_bytes for spec in equal_models(models, 4)}
 
 
 def in_turn(*models, gap_s=300.0):
@@ -36,13 +41,6 @@ def test_a_full_disk_loses_its_least_recently_used_model():
     assert list(run.waits)[3:] == pytest.approx([LOAD_S, HUB_S + LOAD_S], abs=0.5)
 
 
-def test_an_evicted_model_sleeps_and_wakes():
-    storage = Storage(sleepers=2)
-    run = simulation(storage, trace=in_turn(0, 1, 0)).run()
-    assert list(run.waits) == pytest.approx([LOAD_S, storage.sleep_s + LOAD_S, storage.sleep_s + storage.wake_s], abs=0.5)
-    assert run.totals["wakes"] == 1
-
-
 def test_a_second_worker_copies_from_the_first():
     run = simulation(Storage(disk_bytes=SIZE), workers=2, policy="round-robin", trace=in_turn(0, 0)).run()
     assert list(run.waits) == pytest.approx([HUB_S + LOAD_S, PEER_S + LOAD_S], abs=0.5)
@@ -57,7 +55,7 @@ def test_requests_that_pile_up_behind_a_download_start_no_other():
 @PLANES
 def test_tier_aware_schedulers_wake_models_that_tier_blind_ones_load_again(plane):
     def later_waits_s(*, is_hidden):
-        storage = Storage(sleepers=4, sleep_s=1.0, wake_s=0.2, is_hidden=is_hidden)
+        storage = Storage(sleep=SLEEP, weights=weights(5, 2 * GB), is_hidden=is_hidden)
         trace = in_turn(*range(5), *[3, 0, 4, 1, 2, 0, 3, 2, 4, 1], gap_s=10.0)
         return list(simulation(storage, models=5, workers=3, load=6.0, trace=trace, seed=1, **plane).run().waits)[5:]
 
@@ -67,7 +65,7 @@ def test_tier_aware_schedulers_wake_models_that_tier_blind_ones_load_again(plane
 
 @PLANES
 def test_every_request_is_served_while_a_worker_restarts(plane):
-    storage = Storage(disk_bytes=5 * SIZE, hub_bytes_per_s=4e9, peer_bytes_per_s=16e9, sleepers=2, sleep_s=0.5, wake_s=0.1)
+    storage = Storage(disk_bytes=5 * SIZE, hub_bytes_per_s=4e9, peer_bytes_per_s=16e9, sleep=SLEEP, weights=weights(6, GB))
     traffic = {"arrivals": poisson(3.0), "service": exponential(0.3), "popularity": zipf(6, 1.0), "load": 1.0}
     faults = kill_worker(at_s=2.0, worker=0) + restart_worker(at_s=10.0, worker=0)
     run = simulation(storage, models=6, workers=3, faults=faults, seed=1, **traffic, **plane).run(requests=150)
@@ -80,7 +78,7 @@ def test_every_request_is_served_while_a_worker_restarts(plane):
     [
         (Storage(disk_bytes=0), {}),
         (Storage(hub_bytes_per_s=0.0), {}),
-        (Storage(sleepers=1), {"gpus": 0, "host_bytes": None}),
+        (Storage(sleep=SLEEP), {"gpus": 0, "host_bytes": None}),
         (Storage(disk_bytes=SIZE), {"warm": True}),
     ],
 )
@@ -98,6 +96,6 @@ def test_a_model_that_sleeps_or_is_going_to_is_not_started_on_another_worker(pla
     for _ in range(200):
         at += rng.expovariate(1 / gap_s)
         trace.append(Ask(at, rng.randrange(models), 10, 10))
-    storage = Storage(sleepers=30, sleep_s=0.1, wake_s=0.9, asleep_host_share=0.25, asleep_gpu_bytes=0)
+    storage = Storage(sleep=SLEEP)
     run = simulation(storage, models=models, workers=workers, gpus=gpus, load=50.0, trace=trace, seed=1, **plane).run()
     assert run.totals["loads"] - run.totals["wakes"] == models

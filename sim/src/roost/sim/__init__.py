@@ -30,7 +30,9 @@ from roost.sim.planes.report_links import Reports
 from roost.sim.prefix_trace import PrefixTrace
 from roost.sim.run import Run
 from roost.sim.simulation import Simulation
+from roost.sim.workers.machine import SleepMode
 from roost.sim.workers.models import equal_models, named_models
+from roost.sim.workers.physics import Physics
 from roost.sim.workers.storage import Storage
 from roost.sim.workers.worker import Tier
 from roost.sim.workload import Ask, Tokens
@@ -42,11 +44,13 @@ __all__ = [
     "Distribution",
     "FailingLoads",
     "Fault",
+    "Physics",
     "Popularity",
     "PrefixTrace",
     "Reports",
     "Run",
     "Simulation",
+    "SleepMode",
     "Storage",
     "Tier",
     "Tokens",

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict
 from functools import partial
 from numbers import Integral, Real  # numpy's are these, too
 from typing import Final
@@ -94,12 +95,15 @@ def check_storage(storage: Storage, *, can_sleep: bool) -> None:
     check_type("storage", storage, Storage)
     if storage.disk_bytes is not None:
         check_integer("storage.disk_bytes", storage.disk_bytes, least=1)
-    for name in ("sleepers", "asleep_gpu_bytes"):
-        check_integer(f"storage.{name}", getattr(storage, name), least=0)
-    for name in ("hub_bytes_per_s", "peer_bytes_per_s", "sleep_s", "wake_s", "asleep_host_share"):
-        check_range(f"storage.{name}", getattr(storage, name), 0.0, is_open=name.endswith("per_s"))
-    if storage.sleepers and not can_sleep:
-        raise ValueError("storage.sleepers needs gpus and host_bytes: a model sleeps by moving from its GPUs to host memory")
+    for name in ("hub_bytes_per_s", "peer_bytes_per_s"):
+        check_range(f"storage.{name}", getattr(storage, name), 0.0, is_open=True)
+    if storage.sleep is None:
+        return
+    if not can_sleep:
+        raise ValueError("storage.sleep needs gpus and host_bytes: a sleeper leaves its GPUs, and its processes take RAM")
+    check_integer("storage.sleep.ram_bytes", storage.sleep.ram_bytes, least=1)
+    for name, number in asdict(storage.sleep.physics).items():
+        check_range(f"storage.sleep.physics.{name}", number, 0.0, is_open=name.endswith("per_s"))
 
 
 def check_arrivals(arrivals: Arrivals | ClosedLoop | AgentLoop | Distribution | None, trace: Iterable[Ask] | PrefixTrace | None) -> None:

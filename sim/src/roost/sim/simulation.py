@@ -277,17 +277,18 @@ class Simulation:
             self.agenda.run_until(last_s + DRAIN_S, is_over, check_every=CHECK_EVERY)
         self.ledger.trim()
         ran_s = duration_s if duration_s is not None else self.agenda.now
+        runs = [each for worker in self.machines for each in worker.runs]
         totals = {
             "events": float(self.agenda.handled),
-            "loads": float(sum(worker.all_loads for worker in self.machines)),
-            "failed_loads": float(sum(worker.failed_loads for worker in self.machines)),
+            "loads": float(sum(each.loads for each in runs)),
+            "failed_loads": float(sum(each.failed_loads for each in runs)),
             "evictions": float(sum(worker.all_evictions for worker in self.machines)),
             "busy_slot_s": math.fsum(worker.busy_s for worker in self.machines),
             "open": float(len(self.ledger) - self.ledger.closed),
         }
         if any(worker.has_tiers for worker in self.machines):
             disks = [worker.disk for worker in self.machines if worker.disk is not None]
-            totals["wakes"] = float(sum(worker.all_wakes for worker in self.machines))
+            totals["wakes"] = float(sum(each.wakes for each in runs))
             totals["peer_copies"] = float(sum(disk.copies for disk in disks))
             totals["downloads"] = float(sum(disk.downloads for disk in disks))
         prefills = {}

@@ -5,15 +5,16 @@ import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.quantities import parse_count, parse_number
 from roost.cluster.setting_names import setting_name
-from roost.cluster.sizes import missing_unit, parse_size
-from roost.lab.capacity.history import History, Outcome, default_sleepers
+from roost.cluster.sizes import format_size, missing_unit, parse_size
+from roost.infra.process.memory_limit import MEMORY_SHARE
+from roost.lab.capacity.history import History, Outcome, default_sleep
 from roost.scheduler.registry import DEFAULT_POLICY, policy_names
 from roost.sim.load.clients import Delays
 from roost.sim.planes.report_links import Reports
@@ -23,9 +24,11 @@ from roost.sim.simulation import Progress, Simulation
 from roost.sim.workers.worker import SimWorkerConfig
 from roost.sim.workload import Ask
 
-FORMS: Final = "workers=N, workers=+N, workers=-N, memory=2x, memory=SIZE, traffic=2x, pin=MODEL or sleep"
+FORMS: Final = "workers=N, workers=+N, workers=-N, memory=2x, memory=SIZE, ram=SIZE, disk=SIZE/s, traffic=2x, pin=MODEL or sleep"
 MAX_WORKERS: Final = 1000
 MAX_FACTOR: Final = 20.0
+MIN_RAM_BYTES: Final = 8 * 10**9
+MIN_DISK_BYTES_PER_S: Final = 10**7
 RUNS: Final = 5  # of a short history, in which one swap more or less decides the result
 SHORT_REQUESTS: Final = 5000
 SHORT_S: Final = 3600.0
@@ -38,7 +41,7 @@ _DELAYS: Final = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005)
 class ClusterChange:
     """A variant of the cluster. `workers` is 0 to keep their number, and `memory` and `traffic` are factors.
 
-    `memory_bytes`, unless 0, is the memory of every worker.
+    `memory_bytes`, unless 0, is the memory of every worker. Likewise `ram_bytes` and `disk_bytes_per_s` are each GPU machine's.
     """
 
     name: str
@@ -48,36 +51,61 @@ class ClusterChange:
     pinned: tuple[str, ...] = ()
     sleeps: bool = False
     memory_bytes: int = 0
+    ram_bytes: int = 0
+    disk_bytes_per_s: int = 0
 
 
 def parse_change(text: str, history: History) -> ClusterChange:
     """Parse one or more of FORMS, separated by commas. Raises InvalidField."""
     change = ClusterChange(text)
     for part in re.split(r",(?![0-9])", text):
-        name, _, given = (word.strip() for word in part.partition("="))
-        key, is_factor = setting_name(name), given.endswith(("x", "X"))
-        if key == "workers" and given:
-            change = replace(change, workers=parse_count(given, "try") + (len(history.workers) if given[0] in "+-" else 0))
-            if not 1 <= change.workers <= MAX_WORKERS:
-                raise InvalidField("try", f"{part} makes {change.workers} workers; 1-{MAX_WORKERS} can be simulated")
-        elif key == "memory" and given[-1:].isalpha() and not is_factor:
-            change = replace(change, memory_bytes=_memory_bytes(given, history))
-        elif key in ("memory", "traffic") and is_factor:
-            change = replace(change, memory=_factor(given)) if key == "memory" else replace(change, traffic=_factor(given))
-        elif key == "pin" and given:
-            if given not in history.load_s:
-                raise InvalidField(
-                    "try", f"{given[:128]!r} had no request in this period; these had: {', '.join(list(history.load_s)[:20])}"
-                )
-            change = replace(change, pinned=(*change.pinned, given))
-        elif setting_name(part) == "sleep":
-            if not _has_gpus(history):
-                raise InvalidField("try", "sleep moves a model from a GPU to RAM, but no worker has a GPU")
-            change = replace(change, sleeps=True)
-        else:
-            raise InvalidField("try", f"must be {FORMS}, or several with commas (got {part[:80]!r})")
+        change = _with_part(change, part, history)
+    if change.sleeps and not _has_gpus(history):
+        raise InvalidField("try", "sleep frees a model's GPU memory, but no worker has a GPU")
+    if change.ram_bytes and not _has_gpus(history):
+        raise InvalidField("try", "ram is that of a machine with GPUs, but no worker has one; use memory=SIZE")
+    if change.disk_bytes_per_s and not (change.sleeps or _has_sleep(history)):
+        raise InvalidField("try", "disk is the speed at which sleepers wake, but no model has slept; try sleep,disk=SIZE/s")
     workers_with(change, history)
     return change
+
+
+def _with_part(change: ClusterChange, part: str, history: History) -> ClusterChange:
+    name, _, given = (word.strip() for word in part.partition("="))
+    key, is_factor = setting_name(name), given.endswith(("x", "X"))
+    fields: dict[str, Any]
+    if key == "workers" and given:
+        fields = {"workers": _workers(given, part, history)}
+    elif key == "memory" and given[-1:].isalpha() and not is_factor:
+        fields = {"memory_bytes": _memory_bytes(given, history)}
+    elif key in ("memory", "traffic") and is_factor:
+        fields = {key: _factor(given)}
+    elif key == "ram" and given:
+        fields = {"ram_bytes": _at_least(MIN_RAM_BYTES, given, part)}
+    elif key == "disk" and given:
+        fields = {"disk_bytes_per_s": _at_least(MIN_DISK_BYTES_PER_S, given.removesuffix("/s"), part)}
+    elif key == "pin" and given:
+        if given not in history.load_s:
+            raise InvalidField("try", f"{given[:128]!r} had no request in this period; these had: {', '.join(list(history.load_s)[:20])}")
+        fields = {"pinned": (*change.pinned, given)}
+    elif setting_name(part) == "sleep":
+        fields = {"sleeps": True}
+    else:
+        raise InvalidField("try", f"must be {FORMS}, or several with commas (got {part[:80]!r})")
+    return replace(change, **fields)
+
+
+def _workers(given: str, part: str, history: History) -> int:
+    workers = parse_count(given, "try") + (len(history.workers) if given[0] in "+-" else 0)
+    if not 1 <= workers <= MAX_WORKERS:
+        raise InvalidField("try", f"{part} makes {workers} workers; 1-{MAX_WORKERS} can be simulated")
+    return workers
+
+
+def _at_least(least_bytes: int, given: str, part: str) -> int:
+    if (size_bytes := parse_size(given, "try")) < least_bytes:
+        raise InvalidField("try", missing_unit(given) or f"{part} is too little; the least is {format_size(least_bytes)}")
+    return size_bytes
 
 
 def _memory_bytes(given: str, history: History) -> int:
@@ -94,10 +122,14 @@ def _factor(given: str) -> float:
 
 def usual_changes(history: History) -> list[ClusterChange]:
     """Return the changes to show if the user names none."""
-    can_sleep = _has_gpus(history) and not any(worker.storage.sleepers for worker in history.workers)
+    can_sleep = _has_gpus(history) and not _has_sleep(history)
     applies = {"workers=-1": len(history.workers) > 1, "workers=+1": True, "memory=2x": True, "sleep": can_sleep, "traffic=2x": True}
     texts = list(filter(applies.get, applies))
     return [parse_change(text, history) for text in texts]
+
+
+def _has_sleep(history: History) -> bool:
+    return any(worker.storage.sleep is not None for worker in history.workers)
 
 
 def _has_gpus(history: History) -> bool:
@@ -108,7 +140,9 @@ def workers_with(change: ClusterChange, history: History) -> list[SimWorkerConfi
     """Return the changed workers. Added ones are like the largest, and the smallest go first. Raises InvalidField if a pin does not fit."""
     by_size = sorted(history.workers, key=lambda worker: -worker.capacity.memory_bytes)
     added = itertools.repeat(replace(by_size[0], warm=(), pinned=frozenset()))
-    workers = [_changed(worker, change) for worker in itertools.islice(itertools.chain(by_size, added), change.workers or len(by_size))]
+    workers = [
+        _changed(worker, change, history) for worker in itertools.islice(itertools.chain(by_size, added), change.workers or len(by_size))
+    ]
     specs = {spec.name: spec for spec in history.specs}
     for name in change.pinned:
         if any(name in worker.pinned for worker in workers):
@@ -124,17 +158,24 @@ def workers_with(change: ClusterChange, history: History) -> list[SimWorkerConfi
     ]
 
 
-def _changed(worker: SimWorkerConfig, change: ClusterChange) -> SimWorkerConfig:
+def _changed(worker: SimWorkerConfig, change: ClusterChange, history: History) -> SimWorkerConfig:
     capacity, storage = worker.capacity, worker.storage
-    if change.sleeps:
-        storage = replace(storage, sleepers=default_sleepers(capacity.pools))
     factor = change.memory * (change.memory_bytes / max(1, capacity.memory_bytes) if change.memory_bytes else 1.0)
-    pools = tuple(
+    pools = [
         pool._replace(capacity_bytes=round(pool.capacity_bytes * factor), total_bytes=round(pool.total_bytes * factor))
         for pool in capacity.pools
-    )
-    capacity = replace(capacity, memory_bytes=round(capacity.memory_bytes * factor), pools=pools, max_sleepers=storage.sleepers)
-    return replace(worker, capacity=capacity, storage=storage)
+    ]
+    memory_bytes = round(capacity.memory_bytes * factor)
+    if pools and change.ram_bytes:
+        host_bytes = round(MEMORY_SHARE * change.ram_bytes)
+        memory_bytes += host_bytes - pools[0].capacity_bytes
+        pools[0] = pools[0]._replace(capacity_bytes=host_bytes)
+    if pools and (storage.sleep is not None or change.sleeps):
+        mode = default_sleep(pools)
+        physics = (storage.sleep or mode).physics
+        mode = replace(mode, physics=replace(physics, disk_bytes_per_s=change.disk_bytes_per_s or physics.disk_bytes_per_s))
+        storage = replace(storage, sleep=mode, weights=history.weights if change.sleeps else storage.weights)
+    return replace(worker, capacity=replace(capacity, memory_bytes=memory_bytes, pools=tuple(pools)), storage=storage)
 
 
 def _fitting(worker: SimWorkerConfig, specs: Sequence[ModelSpec]) -> tuple[str, ...]:

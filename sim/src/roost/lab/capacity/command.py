@@ -22,7 +22,10 @@ lazy from roost.lab.capacity.plot import draw  # needs the extra `sim`
 MAX_REQUESTS: Final = 1_000_000  # they take about 1 GB, and minutes for each change
 PLOT_SUFFIXES: Final = (".png", ".svg", ".pdf")
 _TRACE_COLUMNS: Final = ("arrival_s", "model", "prompt_tokens", "output_tokens")
-_TRY_HELP: Final = "workers=N, workers=+N, workers=-N, memory=2x, memory=16GB, traffic=2x, pin=MODEL or sleep; commas combine. Repeatable."
+_TRY_HELP: Final = (
+    "workers=N, workers=+N, workers=-N, memory=2x, memory=16GB, ram=512GB, disk=6GB/s, traffic=2x, pin=MODEL or sleep; "
+    "commas combine. Repeatable."
+)
 
 Changes = Annotated[list[str] | None, typer.Option("--try", metavar="CHANGE", help=_TRY_HELP, show_default=False)]
 Plot = Annotated[Path | None, typer.Option(metavar="FILE", help="Also draw the results, as .png, .svg or .pdf.", show_default=False)]

@@ -12,9 +12,13 @@ from roost.client.results import ClusterState
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, GGUF_ENGINES, SIMULATED, ModelSpec
+from roost.cluster.models.tiers import StorageTier
+from roost.cluster.tracking.stored_models import replicas_in
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
+from roost.infra.process.memory_limit import MEMORY_SHARE
 from roost.lab.capacity.batches import batch_delays, server_of, turns_of
 from roost.sim.batching.server import BatchingServer
+from roost.sim.workers.machine import SleepMode
 from roost.sim.workers.storage import Storage
 from roost.sim.workers.worker import SimWorkerConfig
 from roost.sim.workload import Ask
@@ -24,7 +28,6 @@ from roost.worker.core.worker_core import Capacity
 MIN_REQUESTS: Final = 50  # with fewer, a p95 rests on 2 requests
 MAX_GAP_S: Final = 900.0  # a longer pause is shortened, which saves simulating idle nights
 QUEUE_CAPACITY: Final = 256  # a worker's default, which it does not report
-SLEEPERS_PER_GPU: Final = 4  # likewise
 # The outcomes that more capacity could have prevented.
 REJECTED: Final = frozenset({"no_capacity", "no_workers", "no_worker_took_it", "deadline_impossible", "timed_out"})
 
@@ -61,6 +64,7 @@ class History:
     real: Outcome
     notes: Sequence[str]
     servers: Mapping[str, BatchingServer] = field(default_factory=dict)
+    weights: Mapping[str, int] = field(default_factory=dict)  # of the models on GPUs
 
 
 def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent], state: ClusterState, now: float) -> History:
@@ -104,13 +108,15 @@ def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent]
         sum(each.outcome in REJECTED for each in kept),
         sum(event.event in ("loaded", "woke") and first <= event.at <= last and event.model in load_s for event in events),
     )
-    configs = [_config(worker, names, at_start, events) for worker in workers]
+    weights = _weights(specs, catalogue, workers)
+    sleeping = {name: size_bytes for name, size_bytes in weights.items() if catalogue[name].engine == COMMAND}
+    configs = [_config(worker, names, at_start, events, sleeping) for worker in workers]
     if are_external:
         configs = [replace(config, warm=tuple(names)) for config in configs]
     asks = _asks(kept, bases, names)
     for name, server in servers.items():
         _replay_by_tokens(asks, names.index(name), by_model[name], server)
-    return History(asks, specs, load_s, configs, state.policy, real, notes, servers)
+    return History(asks, specs, load_s, configs, state.policy, real, notes, servers, weights)
 
 
 def _waits(requests: Sequence[RecordedRequest], server: BatchingServer | None) -> list[float]:
@@ -167,21 +173,39 @@ def _spec(model: CatalogueModel, size_bytes: int, loads: Sequence[ModelEvent], w
     return replace(spec, footprint=footprint)
 
 
-def default_sleepers(pools: Sequence[MemoryPool]) -> int:
-    """Return how many models may sleep on a worker with these memory pools, of which the first is its RAM."""
-    return SLEEPERS_PER_GPU * max(1, len(pools) - 1)
+def _weights(specs: Sequence[ModelSpec], catalogue: Mapping[str, CatalogueModel], workers: Sequence[WorkerState]) -> dict[str, int]:
+    """Return the weights of the models on GPUs: a sleeper's file, else the model's files, else all of its GPU memory."""
+    weights = {}
+    for spec in specs:
+        if spec.footprint is not None and spec.footprint.gpus:
+            files = [worker.stored[spec.name].sleeper.file_bytes for worker in workers if spec.name in worker.stored]
+            weights[spec.name] = max([0, *files]) or catalogue[spec.name].file_bytes or sum(spec.footprint.gpu_sizes)
+    return weights
 
 
-def _config(worker: WorkerState, names: Sequence[str], at_start: set[tuple[str, str]], events: Sequence[ModelEvent]) -> SimWorkerConfig:
+def default_sleep(pools: Sequence[MemoryPool]) -> SleepMode:
+    """Return how servers sleep on a worker with these memory pools. The first is taken to be the default share of its machine's RAM."""
+    return SleepMode(round(pools[0].capacity_bytes / MEMORY_SHARE))
+
+
+def _storage(worker: WorkerState, events: Sequence[ModelEvent], weights: Mapping[str, int]) -> Storage:
+    """Return the sleep of a worker whose servers have slept, at the speed of its median wake."""
+    wakes = [each for each in events if each.event == "woke"]
+    if not (worker.pools and (wakes or replicas_in(worker, StorageTier.ASLEEP))):
+        return Storage()
+    mode = default_sleep(worker.pools)
+    if speeds := [weights[each.model] / each.seconds for each in wakes if each.seconds and each.model in weights]:
+        mode = replace(mode, physics=replace(mode.physics, ram_bytes_per_s=statistics.median(speeds)))
+    return Storage(sleep=mode, weights=weights)
+
+
+def _config(
+    worker: WorkerState, names: Sequence[str], at_start: set[tuple[str, str]], events: Sequence[ModelEvent], sleeping: Mapping[str, int]
+) -> SimWorkerConfig:
     own = [event for event in events if event.worker == worker.node_id]
     slots = max(own, key=lambda event: event.at).worker_slots if own else 0
     pools = tuple(pool._replace(used_bytes=0, utilization=None) for pool in worker.pools)
     pinned = frozenset(name for name, status in worker.models.items() if status.is_pinned and name in names)
-    storage = Storage()
-    if wakes := [event.seconds for event in own if event.event == "woke"]:
-        sleeps = [timing.unload_time_s for timing in worker.timings.values() if timing.wake_time_s and timing.unload_time_s]
-        sleep_s = statistics.fmean(sleeps or [storage.sleep_s])
-        storage = Storage(sleepers=default_sleepers(pools), wake_s=statistics.fmean(wakes), sleep_s=sleep_s)
-    capacity = Capacity(worker.memory_capacity_bytes, slots, QUEUE_CAPACITY, pools=pools, max_sleepers=storage.sleepers)
+    capacity = Capacity(worker.memory_capacity_bytes, slots, QUEUE_CAPACITY, pools=pools)
     warm = tuple(name for name in names if name in pinned or (worker.node_id, name) in at_start)
-    return SimWorkerConfig(capacity, warm, storage=storage, pinned=pinned)
+    return SimWorkerConfig(capacity, warm, storage=_storage(worker, own, sleeping), pinned=pinned)

@@ -1,35 +1,34 @@
-"""Make the servers on a simulated worker's GPUs start, sleep and wake one at a time, as a real worker does."""
+"""Let one server at a time start or stop on each simulated GPU, as a real worker does. Between those, any number may sleep or wake."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
-from roost.sim.event_queue import EventQueue
+type Step = Callable[[Callable[[], None]], None]
+"""Begins a change, and calls its argument at the end."""
 
 
 @dataclass(eq=False, frozen=True, slots=True)
 class _Change:
-    server: int
+    server: object
     cards: frozenset[int]
-    begin: Callable[[], float]
+    step: Step
+    is_shared: bool
 
 
 class CardTurns:
     """Runs the changes on each GPU in order of arrival. Those on different GPUs overlap."""
 
-    def __init__(self, event_queue: EventQueue) -> None:
-        self._event_queue = event_queue
+    def __init__(self) -> None:
         self._running: list[_Change] = []
         self._waiting: list[_Change] = []
 
-    def run(self, server: int, cards: tuple[int, ...], begin: Callable[[], float]) -> None:
-        """Call `begin` once these GPUs are free. It returns for how many seconds it takes them."""
-        if not cards:
-            begin()
-            return
-        self._waiting.append(_Change(server, frozenset(cards), begin))
+    def run(self, server: object, cards: tuple[int, ...], step: Step, *, is_shared: bool = False) -> None:
+        """Take a step once these GPUs are free, or with `is_shared` once they have only other shared steps."""
+        self._waiting.append(_Change(server, frozenset(cards), step, is_shared))
         self._begin_next()
 
-    def stop(self, server: int) -> None:
+    def stop(self, server: object) -> None:
         """End the turn of a server that is stopped during its start."""
         for change in [each for each in self._running if each.server == server]:
             self._end(change)
@@ -40,10 +39,14 @@ class CardTurns:
             self._begin_next()
 
     def _begin_next(self) -> None:
-        taken = {card for each in self._running for card in each.cards}
-        for change in self._waiting.copy():
-            if change.cards.isdisjoint(taken):
-                self._waiting.remove(change)
-                self._running.append(change)
-                self._event_queue.at(self._event_queue.now + change.begin(), self._end, change)
-            taken |= change.cards
+        while (change := self._next()) is not None:
+            self._waiting.remove(change)
+            self._running.append(change)
+            change.step(partial(self._end, change))
+
+    def _next(self) -> _Change | None:
+        for place, change in enumerate(self._waiting):
+            ahead = (*self._running, *self._waiting[:place])
+            if all(change.cards.isdisjoint(each.cards) or (change.is_shared and each.is_shared) for each in ahead):
+                return change
+        return None

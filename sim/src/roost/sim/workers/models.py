@@ -68,5 +68,5 @@ def worker_config_of(  # noqa: PLR0913  # mirrors Simulation's arguments
     is_warm = memory >= total_bytes if warm is None else warm
     if is_warm and memory < total_bytes:
         raise ValueError("warm workers need memory for every model")
-    capacity = Capacity(memory, slots, queue_capacity, eviction=eviction, max_sleepers=storage.sleepers)
+    capacity = Capacity(memory, slots, queue_capacity, eviction=eviction)
     return SimWorkerConfig(capacity, tuple(spec.name for spec in specs) if is_warm else (), storage=storage)

@@ -1,67 +1,42 @@
-"""Simulate where model weights are kept: sleep mode, a size-limited disk per worker, and downloads from peers or the hub.
+"""Simulate where model files are kept: a size-limited disk per worker, and downloads from peers or the hub.
 
 Fetches do not share bandwidth, and a worker that finds no finished copy on a peer downloads the model itself.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import ModelLoadFailed
-from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, StorageTier
 from roost.cluster.tracking.stored_models import replicas_in, with_sleepers_evicted
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.sim.event_queue import EventQueue
+from roost.sim.workers.machine import SleepMode
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.tiers import ModelFiles
 from roost.worker.core.worker_core import WorkerCore
 
-MEASURED_BYTES = 16_400_000_000  # the weights that the default times are for
-LATER_SLEEP_S = 1.0  # its buffers in RAM then exist (vllm#58066)
 PROGRESS_S = 1.0  # as often as a real worker reports a fetch's progress
 
 
 @dataclass(frozen=True, slots=True)
 class Storage:
-    """Disk and sleep mode settings of all simulated workers. Sleep defaults are vLLM's, for Qwen3-8B on an A100 (vllm#48337).
+    """Disk and sleep settings of a simulated worker.
 
     With `disk_bytes`, disks start empty, models are fetched from another worker or else Hugging Face, and the least recently used files are
-    removed. Without it, every model is on every disk. Up to `sleepers` evicted models per worker enter sleep mode (weights move to host
-    RAM), if they fit. A sleeping model keeps `asleep_host_share` times its size on the host and `asleep_gpu_bytes` on each of its GPUs.
+    removed. Without it, every model is on every disk.
 
+    With `sleep`, evicted models on GPUs sleep. `weights` has the bytes of those that can; by default all can, and their size counts.
     `is_hidden` hides disk and sleep state from schedulers, to measure how much that knowledge helps.
-
-    `weights` has the bytes of some models' weights. Their RAM and their times follow those, and only a server's first sleep is slow.
     """
 
     disk_bytes: int | None = None
     hub_bytes_per_s: float = 100e6
     peer_bytes_per_s: float = 1.25e9  # 10 Gbit/s
-    sleepers: int = 0
-    sleep_s: float = 10.6
-    wake_s: float = 2.2
-    asleep_host_share: float = 1.44  # 22 GiB for 16.4 GB of weights
-    asleep_gpu_bytes: int = 1_500_000_000
+    sleep: SleepMode | None = None
+    weights: Mapping[str, int] | None = None
     is_hidden: bool = False
-    weights: tuple[tuple[str, int], ...] = ()
-
-    def scale_of(self, model: str) -> float:
-        """Return the factor on a model's times to sleep and to wake."""
-        return dict(self.weights).get(model, MEASURED_BYTES) / MEASURED_BYTES
-
-    def sleep_s_of(self, model: str, *, is_first: bool) -> float:
-        """Return the time that a model's server takes to go to sleep."""
-        is_slow = is_first or model not in dict(self.weights)
-        return self.scale_of(model) * (self.sleep_s if is_slow else min(self.sleep_s, LATER_SLEEP_S))
-
-    def asleep(self, spec: ModelSpec) -> Holding | None:
-        """Return the memory that the model keeps in sleep mode, or None if it cannot sleep. Only models on GPUs can."""
-        if not self.sleepers or spec.footprint is None or not spec.footprint.gpus:
-            return None
-        gpus, gpu_bytes = spec.footprint.gpus, min(self.asleep_gpu_bytes, spec.footprint.gpu_bytes)
-        host_bytes = round(self.asleep_host_share * dict(self.weights).get(spec.name, spec.size_bytes))
-        return Holding(host_bytes + gpus * gpu_bytes, Footprint(gpus, gpu_bytes, host_bytes))
 
 
 @dataclass(slots=True)

@@ -12,19 +12,19 @@ from functools import partial
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.decision import Action
-from roost.cluster.errors import ModelInUse, ModelLoadFailed, Preempted, RoostError
+from roost.cluster.errors import ModelInUse, Preempted, RoostError
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.replica import ModelOrReplica, Replica, model_of
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, ModelFailure, WorkerState
 from roost.scheduler.effects import CommandEffect, LoadEffect, MigrateEffect, RerouteEffect
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
-from roost.sim.workers.cards import CardTurns
 from roost.sim.workers.durations import TimingModel
 from roost.sim.workers.paged_servers import ServerPolls, need_of
+from roost.sim.workers.servers import SimServers, Start
 from roost.sim.workers.storage import SimDisk, Storage, catalogue_without_tiers, report_without_tiers
-from roost.worker.core.cache.residency import Close, Residency, Stage, StartFetch, StartLoad, StopFetch
-from roost.worker.core.effects import Effect, Grant, Preempt, Ready, Reject, ReportChange
+from roost.worker.core.cache.residency import Close, Park, StartFetch, StartLoad
+from roost.worker.core.effects import Effect, Grant, Preempt, Reject, ReportChange
 from roost.worker.core.jobs import Holder, Job
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions
 from roost.worker.core.outbox import Outcomes
@@ -92,11 +92,9 @@ class SimWorker:
         self.number = number
         self.is_up = False
         self.epoch = 0
-        self.all_loads = 0  # across restarts
-        self.all_evictions = 0
-        self.all_wakes = 0  # also counted as loads
+        self.all_evictions = 0  # across restarts
+        self.runs: list[SimServers] = []  # one for each start of the worker
         self.busy_s = 0.0  # slot-seconds of work so far
-        self.failed_loads = 0  # across restarts
         self.fails_after_s: FailsAfter = lambda _model, _now: None
         self.ended: Callable[[SimRequest], None] = _no_listener
         self.rejected: Callable[[SimRequest, RoostError], None] = _no_listener
@@ -132,9 +130,9 @@ class SimWorker:
         self._reports = ReportBuilder(core, epoch=self.epoch)
         self._reports.address = f"{self.node_id}:8001"
         self._counted_at = self._event_queue.now
-        self._turns = CardTurns(self._event_queue)
+        self._servers = SimServers(core, config.storage, self._event_queue, self._start_of, partial(self._apply, core))
+        self.runs.append(self._servers)
         self._polls = ServerPolls(core, self._event_queue, partial(self._timing.load_of, self), self._perform_effects)
-        self._have_slept: set[int] = set()
         self._timing.forget(self)
         if self.disk is not None:
             self.disk.attach(core)
@@ -353,44 +351,19 @@ class SimWorker:
         self._perform_effects()
         self.migrated(leaving)
 
-    def _loaded(self, begun: tuple[WorkerCore, Residency]) -> None:
-        core, residency = begun
-        if not self.is_up or core is not self.core or residency.stage is not Stage.LOADING:
-            return  # the worker restarted, or the load was cancelled
-        self.count_busy()
-        self.all_loads += 1
-        self.all_wakes += residency.awake is not None
-        spec = self._catalogue.get(residency.model)
-        core.lifecycle.loaded(residency, spec.max_parallel, self._event_queue.now, asleep=self._config.storage.asleep(spec))
-        self._perform_effects()
-
-    def _slept(self, begun: tuple[WorkerCore, Residency]) -> None:
-        core, residency = begun
-        if self.is_up and core is self.core and residency.stage is Stage.CLOSING:
-            core.lifecycle.slept(residency, residency.asleep or residency.holding, self._event_queue.now)
-            self._perform_effects()
-
-    def _load_failed(self, begun: tuple[WorkerCore, Residency]) -> None:
-        core, residency = begun
-        if not self.is_up or core is not self.core or residency.stage is not Stage.LOADING:
-            return
-        self.failed_loads += 1
-        self.count_busy()
-        core.lifecycle.failed(residency, ModelLoadFailed(residency.model, "its source is broken"), self._event_queue.now)
-        self._perform_effects()
-
     # --- effects ----------------------------------------------------------------------------------
 
     def _perform_effects(self) -> None:
         """Execute the actions that the worker's state machine has requested, such as model loads, until none is left.
 
-        A simulated unload finishes instantly, so it may cause further actions.
+        An unload may finish instantly, so it may cause further actions.
         """
         while effects := self.core.effects():
             for effect in effects:
                 self._perform(effect)
 
     def _perform(self, effect: Effect) -> None:
+        """`Ready` and `StopFetch` need nothing: the scheduler learns of a load from reports, and a cancelled fetch ends by itself."""
         match effect:
             case ReportChange():
                 for listener in self.on_arrival if effect.is_load_only else self.on_change:
@@ -400,16 +373,21 @@ class SimWorker:
             case Preempt(job):
                 self._event_queue.at(self._event_queue.now, self._abort, (job, Preempted()))
             case StartLoad(residency):
-                self._start_load(residency)
-            case Close(residency, is_eviction):
-                self.all_evictions += is_eviction
-                self._close(residency)
+                self._servers.load(residency)
+            case Park(residency):
+                self._servers.park(residency)
+            case Close():
+                self._close(effect)
             case Reject(holder, error):
                 self._reject(holder, error)
             case StartFetch(residency) if self.disk is not None:
                 self.disk.start_fetch(self.core, residency)
-            case Ready() | StopFetch():
-                pass  # the scheduler learns of a load from reports, and a cancelled fetch ends at its next event
+
+    def _close(self, effect: Close) -> None:
+        self.all_evictions += effect.is_eviction
+        if self.disk is not None:
+            self.disk.touch(effect.residency.model)
+        self._servers.close(effect.residency)
 
     def _start(self, job: Job) -> None:
         """Run a request, unless its model first restarts with a larger KV cache."""
@@ -444,37 +422,17 @@ class SimWorker:
             self.leave(req, is_ok=False)
             self.rejected(req, error)
 
-    def _start_load(self, residency: Residency) -> None:
-        self._turns.run(residency.key, residency.cards, partial(self._begin_load, self.core, residency))
+    def _start_of(self, model: str) -> Start:
+        if (seconds := self.fails_after_s(model, self._event_queue.now)) is not None:
+            return Start(seconds, fails=True)
+        return Start(self._config.load_factor * self._timing.load_s(self._catalogue.get(model)), fails=False)
 
-    def _begin_load(self, core: WorkerCore, residency: Residency) -> float:
-        """Start a load or a wake-up whose turn on its GPUs has come, and return its duration."""
-        if not self.is_up or core is not self.core or residency.stage is not Stage.LOADING:
-            return 0.0
-        now = residency.load_started_at = self._event_queue.now
-        seconds = self.fails_after_s(residency.model, now)
-        end = self._loaded if seconds is None else self._load_failed
-        if seconds is None and residency.awake is not None:
-            seconds = self._config.storage.wake_s * self._config.storage.scale_of(residency.model)
-        elif seconds is None:
-            seconds = self._config.load_factor * self._timing.load_s(self._catalogue.get(residency.model))
-        self._event_queue.at(now + seconds, end, (core, residency))
-        return seconds
-
-    def _close(self, residency: Residency) -> None:
-        if self.disk is not None:
-            self.disk.touch(residency.model)
-        if residency.awake is None:
-            self._turns.stop(residency.key)
-            self.core.lifecycle.closed(residency, self._event_queue.now)
-        else:
-            self._turns.run(residency.key, residency.cards, partial(self._begin_sleep, self.core, residency))
-
-    def _begin_sleep(self, core: WorkerCore, residency: Residency) -> float:
-        sleep_s = self._config.storage.sleep_s_of(residency.model, is_first=residency.key not in self._have_slept)
-        self._have_slept.add(residency.key)
-        self._event_queue.at(self._event_queue.now + sleep_s, self._slept, (core, residency))
-        return sleep_s
+    def _apply(self, core: WorkerCore, change: Callable[[], None]) -> None:
+        """Make a server's change to `core`, unless the worker has crashed since."""
+        if self.is_up and core is self.core:
+            self.count_busy()
+            change()
+            self._perform_effects()
 
     def _reject(self, holder: Holder, error: RoostError) -> None:
         req = self.active_requests.pop(holder, None)
@@ -489,7 +447,7 @@ class SimWorker:
             acquired = cache.acquire(Replica(spec.name), spec.memory_bytes, now, footprint=spec.footprint)
             for effect in acquired.effects:
                 if isinstance(effect, StartLoad):
-                    effect.residency.asleep = self._config.storage.asleep(spec)
+                    self._servers.adopt(effect.residency)
                     cache.loaded(effect.residency, spec.max_parallel, now)
             if spec.name in self._config.pinned:
                 cache.pin(acquired.lease, now)
