@@ -18,6 +18,7 @@ from statistics import fmean
 from typing import Final
 
 from gpus.lru import Lru
+from gpus.machines import Machines
 from gpus.roost_runs import Settings, run_roost
 from gpus.traffic import Score, Traffic, draw_traffic
 
@@ -39,7 +40,8 @@ def compare(folder: Path, name: str, per_worker: list[int], seed: int) -> dict[s
     traffic = draw_traffic(folder, name, seed)
     gpus, rival = fewest_gpus(traffic)
     scores = {"LRU": rival} | {
-        f"Roost, {each} to a worker": run_roost(traffic, gpus, seed, Settings(each, has_sizes=True)) for each in per_worker
+        f"Roost, {each} to a worker": run_roost(traffic, gpus, seed, Settings(Machines(each, sleeps=False), has_sizes=True))
+        for each in per_worker
     }
     print(f"  {name}, seed {seed}, {gpus} GPUs:", "; ".join(f"{system} {each.good:.1f}%" for system, each in scores.items()), flush=True)
     return scores

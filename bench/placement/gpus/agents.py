@@ -6,6 +6,7 @@ from random import Random
 from statistics import fmean
 from typing import Final, NamedTuple
 
+from gpus.machines import Machines
 from gpus.roost_runs import Settings, cluster_of, with_size, without_sizes
 from gpus.traffic import CARD_BYTES, MODELS, Model
 from roost.sim import Ask, Simulation
@@ -43,7 +44,9 @@ def run_agents(folder: Path, seed: int, gpus: int, per_worker: int, agents: int,
     conversations = [_on_one_model(each) for each in trace.conversations]
     trace = replace(trace, conversations=conversations, agents=agents)
     trace = replace(trace, max_prompt_tokens=MAX_PROMPT_TOKENS, system_tokens=8192, ramp_s=120.0)
-    simulation = Simulation(**cluster_of(models, CARD_BYTES, gpus, Settings(per_worker), options), models=specs, trace=trace, seed=seed)
+    simulation = Simulation(
+        **cluster_of(models, CARD_BYTES, gpus, Settings(Machines(per_worker)), options), models=specs, trace=trace, seed=seed
+    )
 
     times = sorted([rng.uniform(0.0, DURATION_S) for _ in range(round(QUIET_RATE * DURATION_S))])
     popularity = [1 / rank for rank in range(1, QUIET_MODELS + 1)]

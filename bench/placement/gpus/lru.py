@@ -11,6 +11,7 @@ from roost.sim.batching.batch import Batch, BatchedRequest, Card
 from roost.sim.batching.prefix_cache import Allocation
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
+from roost.sim.workers.physics import MEASURED, Physics
 
 CROWDED_REQUESTS: Final = 16
 CROWDED_WAIT_S: Final = 2.0
@@ -21,19 +22,23 @@ LAST_ANSWERS_S: Final = 600.0
 
 
 @dataclass(eq=False)
-class _Gpu:
+class Gpu:
+    """`busy` has its running batches, and `free_at` is the end of its last start."""
+
     size_bytes: int
     busy: Card = field(default_factory=list)
-    replicas: list[_Replica] = field(default_factory=list)
+    replicas: list[Replica] = field(default_factory=list)
     free_at: float = 0.0
 
 
 @dataclass(eq=False)
-class _Replica:
+class Replica:
+    """A server, and the `victims` that give way to it."""
+
     model: int
-    gpu: _Gpu
+    gpu: Gpu
     size_bytes: int
-    victims: list[_Replica]
+    victims: list[Replica]
     batch: Batch | None = None  # None until it is ready
     requests: list[BatchedRequest] = field(default_factory=list)
     used_at: float = 0.0
@@ -42,19 +47,26 @@ class _Replica:
         waits_s = [now - each.sent_at for each in self.requests if not (each.prefilled_tokens or each.decoded_tokens)]
         return len(self.requests) >= SLOTS or (len(self.requests) > CROWDED_REQUESTS and max(waits_s, default=0.0) > CROWDED_WAIT_S)
 
+    def rank(self, now: float) -> tuple[int, float, bool, int, int]:
+        """Prefer to interrupt few requests, to evict what is oldest, to start at once, to have few busy neighbours, and to fit tightly."""
+        gpu, victims = self.gpu, self.victims
+        used_at = max([each.used_at for each in victims], default=-math.inf)
+        return sum([len(each.requests) for each in victims]), used_at, gpu.free_at > now, len(gpu.busy), _free_bytes(gpu, victims)
+
 
 class Lru:
     """One run of `traffic` on `count` GPUs."""
 
     few_requests = FEW_REQUESTS
 
-    def __init__(self, traffic: Traffic, count: int) -> None:
+    def __init__(self, traffic: Traffic, count: int, physics: Physics = MEASURED) -> None:
         self._traffic = traffic
+        self._physics = physics
         self._events = EventQueue()
-        self._gpus = [_Gpu(traffic.card_bytes) for _ in range(count)]
-        self._replicas: list[list[_Replica]] = [[] for _ in traffic.models]
+        self._gpus = [Gpu(traffic.card_bytes) for _ in range(count)]
+        self._replicas: list[list[Replica]] = [[] for _ in traffic.models]
         self._queues: list[deque[int]] = [deque() for _ in traffic.models]
-        self._unstarted: list[_Replica] = []  # their victims still have requests
+        self._unstarted: list[Replica] = []  # their victims still have requests
         self._times: dict[int, tuple[float, float]] = {}
         self._loads = 0
 
@@ -73,43 +85,54 @@ class Lru:
             self._add_replica(model)
 
     def _tick(self, _: None) -> None:
-        absent = [model for model, queue in enumerate(self._queues) if queue and not self._replicas[model]]
-        for model in sorted(absent, key=lambda model: self._queues[model][0]):
-            self._add_replica(model)
+        self._serve_absent()
         self._start_loads()
         self._events.at(self._events.now + TICK_S, self._tick, None)
 
+    def _serve_absent(self) -> None:
+        absent = [model for model, queue in enumerate(self._queues) if queue and not self._replicas[model]]
+        for model in sorted(absent, key=lambda model: self._queues[model][0]):
+            if not self._replicas[model]:
+                self._add_replica(model)
+
     def _add_replica(self, model: int) -> None:
-        now, queue = self._events.now, self._queues[model]
+        if options := self._options(model, may_drain=self._waited_s(model) > DRAIN_AFTER_S):
+            self._place(min(options, key=lambda each: each.rank(self._events.now)))
+
+    def _waited_s(self, model: int) -> float:
+        """Return how long a model's requests have been without a replica."""
+        queue = self._queues[model]
+        return self._events.now - self._traffic.asks[queue[0]].at_s if queue and not self._replicas[model] else 0.0
+
+    def _options(self, model: int, *, may_drain: bool) -> list[Replica]:
         size_bytes = self._traffic.models[model].size_bytes
-        may_drain = bool(queue) and not self._replicas[model] and now - self._traffic.asks[queue[0]].at_s > DRAIN_AFTER_S
         gpus = [gpu for gpu in self._gpus if not any(each.model == model or each in self._unstarted for each in gpu.replicas)]
-        options = [
-            _Replica(model, gpu, size_bytes, victims) for gpu in gpus if (victims := self._victims(gpu, size_bytes, may_drain)) is not None
+        return [
+            Replica(model, gpu, size_bytes, victims) for gpu in gpus if (victims := self._victims(gpu, size_bytes, may_drain)) is not None
         ]
-        if not options:
-            return
-        replica = min(options, key=lambda each: _rank(each, now))
+
+    def _victims(self, gpu: Gpu, size_bytes: int, may_drain: bool) -> list[Replica] | None:  # noqa: FBT001
+        return _victims(gpu, size_bytes, may_drain)
+
+    def _place(self, replica: Replica) -> None:
         for victim in replica.victims:
             replica.gpu.replicas.remove(victim)
             self._replicas[victim.model].remove(victim)
         replica.gpu.replicas.append(replica)
-        self._replicas[model].append(replica)
+        self._replicas[replica.model].append(replica)
         self._unstarted.append(replica)
         self._start_loads()
-
-    def _victims(self, gpu: _Gpu, size_bytes: int, may_drain: bool) -> list[_Replica] | None:  # noqa: FBT001
-        return _victims(gpu, size_bytes, may_drain)
 
     def _start_loads(self) -> None:
         for replica in [each for each in self._unstarted if not any(victim.requests for victim in each.victims)]:
             self._unstarted.remove(replica)
             self._loads += 1
-            gpu = replica.gpu
-            gpu.free_at = max(gpu.free_at, self._events.now) + self._traffic.models[replica.model].load_s
+            gpu, physics = replica.gpu, self._physics
+            swap_s = bool(replica.victims) * physics.stop_s + physics.load_s(self._traffic.models[replica.model].weights_bytes)
+            gpu.free_at = max(gpu.free_at, self._events.now) + swap_s
             self._events.at(gpu.free_at, self._ready, replica)
 
-    def _ready(self, replica: _Replica) -> None:
+    def _ready(self, replica: Replica) -> None:
         server = self._traffic.models[replica.model].server.in_memory(replica.size_bytes)
         replica.batch = Batch(server, self._events, partial(self._finish, replica), lambda _: None, [replica.gpu.busy])
         replica.used_at = self._events.now
@@ -130,7 +153,7 @@ class Lru:
             assert replica.batch is not None
             replica.batch.add(request)
 
-    def _finish(self, replica: _Replica, request: BatchedRequest) -> None:
+    def _finish(self, replica: Replica, request: BatchedRequest) -> None:
         now, req = self._events.now, request.req
         self._times[req.number] = request.first_token_at - req.arrival_s, now - req.arrival_s
         assert replica.batch is not None
@@ -141,15 +164,19 @@ class Lru:
 
 
 class ScaleToZero(Lru):
-    """Like `Lru`, but no model evicts another. A replica leaves once it has been idle for `keep_s`."""
+    """Like `Lru`, but each server takes a whole GPU and none evicts another. A replica leaves once it has been idle for `keep_s`."""
 
     def __init__(self, traffic: Traffic, count: int, keep_s: float) -> None:
         super().__init__(traffic, count)
         self._keep_s = keep_s
 
-    def _victims(self, gpu: _Gpu, size_bytes: int, may_drain: bool) -> list[_Replica] | None:  # noqa: FBT001
-        del may_drain
-        return [] if _free_bytes(gpu, []) >= size_bytes else None
+    def _victims(self, gpu: Gpu, size_bytes: int, may_drain: bool) -> list[Replica] | None:  # noqa: FBT001
+        del size_bytes, may_drain
+        return None if gpu.replicas else []
+
+    def _place(self, replica: Replica) -> None:
+        replica.size_bytes = replica.gpu.size_bytes
+        super()._place(replica)
 
     def _tick(self, _: None) -> None:
         for replica in [each for gpu in self._gpus for each in gpu.replicas]:
@@ -168,7 +195,7 @@ class Fixed(Lru):
         super().__init__(traffic, len(layout))
         for gpu, servers in zip(self._gpus, layout, strict=True):
             for model, size_bytes in servers:
-                replica = _Replica(model, gpu, size_bytes, [])
+                replica = Replica(model, gpu, size_bytes, [])
                 self._replicas[model].append(replica)
                 self._ready(replica)
 
@@ -176,14 +203,14 @@ class Fixed(Lru):
         """Add none."""
 
 
-def _free_bytes(gpu: _Gpu, victims: list[_Replica]) -> int:
+def _free_bytes(gpu: Gpu, victims: list[Replica]) -> int:
     return gpu.size_bytes - sum([each.size_bytes for each in gpu.replicas if each not in victims])
 
 
-def _victims(gpu: _Gpu, size_bytes: int, may_drain: bool) -> list[_Replica] | None:  # noqa: FBT001
+def _victims(gpu: Gpu, size_bytes: int, may_drain: bool) -> list[Replica] | None:  # noqa: FBT001
     """Return the replicas that give way on a GPU, idle ones first and none needlessly, or None if they free too little."""
     evictable = [each for each in gpu.replicas if each.batch and (may_drain or not each.requests)]
-    victims: list[_Replica] = []
+    victims: list[Replica] = []
     for each in sorted(evictable, key=lambda each: (bool(each.requests), each.used_at)):
         if _free_bytes(gpu, victims) < size_bytes:
             victims.append(each)
@@ -191,10 +218,3 @@ def _victims(gpu: _Gpu, size_bytes: int, may_drain: bool) -> list[_Replica] | No
         if _free_bytes(gpu, victims) - each.size_bytes >= size_bytes:
             victims.remove(each)
     return victims if _free_bytes(gpu, victims) >= size_bytes else None
-
-
-def _rank(option: _Replica, now: float) -> tuple[int, float, bool, int, int]:
-    """Prefer to interrupt few requests, to evict what is oldest, to start at once, to have few busy neighbours, and to fit tightly."""
-    gpu, victims = option.gpu, option.victims
-    used_at = max([each.used_at for each in victims], default=-math.inf)
-    return sum([len(each.requests) for each in victims]), used_at, gpu.free_at > now, len(gpu.busy), _free_bytes(gpu, victims)

@@ -13,6 +13,7 @@ TITLES: Final = {
     "market": "Market: 40, mostly quiet",
     "busy": "Busy: 12, on 24 GB GPUs",
     "heavy": "Heavy: 16, long prompts",
+    "chutes": "Chutes: 40, of all rates",
 }
 NOTE: Final = (
     "Bar: GPUs for 95% good requests, mean of 3 seeds. Dot: for 99%, on one seed; without one, no number is enough. "
@@ -24,7 +25,7 @@ Result = tuple[float | None, float | None, float]  # the GPUs for each objective
 
 def draw(results: Mapping[str, Mapping[str, Result]], path: Path) -> None:
     """Write one panel for each traffic, with a bar for each system."""
-    figure = Figure(figsize=(12, 3.4), layout="constrained")
+    figure = Figure(figsize=(13, 3.4), layout="constrained")
     panels = figure.subplots(1, len(results), sharey=True, squeeze=False)[0]
     for axes, (name, systems) in zip(panels, results.items(), strict=True):
         most = max([count or 0 for each in systems.values() for count in each[:2]])

@@ -4,10 +4,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from gpus.traffic import GB, SLOTS, Model, Score, Traffic, score
+from gpus.machines import Machines
+from gpus.traffic import SLOTS, Model, Score, Traffic, score
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
+from roost.infra.process.memory_limit import MEMORY_SHARE
+from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim import Reports, Simulation
+from roost.sim.workers.physics import MEASURED
 from roost.sim.workers.storage import Storage
 from roost.sim.workers.worker import SimWorkerConfig
 from roost.worker.control.resources.card_supply import wanted_cards
@@ -25,16 +29,15 @@ from roost.worker.recipes.recipe import recipe_for
 
 QUEUE_CAPACITY: Final = 256
 CONTEXT_TOKENS: Final = 131_072
-RAM_PER_GPU_BYTE: Final = 1.9  # 150 GB beside 80 GB
-SLEEPERS_PER_GPU: Final = 4
 
 
 class Settings(NamedTuple):
-    """The GPUs in a worker, and whether the entries have a `size` or `options.sleep`."""
+    """How Roost runs: with one worker on each machine, a `size` in each entry or none, and this scheduling `plane` and `tuning`."""
 
-    per_worker: int = 1
+    machines: Machines = Machines()
     has_sizes: bool = False
-    sleeps: bool = False
+    plane: str = "central"
+    tuning: Tuning = DEFAULT_TUNING
 
 
 def with_size(name: str, size_bytes: int) -> ModelSpec:
@@ -51,7 +54,10 @@ def without_sizes(
     entries = {}
     for name, model in models.items():
         shape = CacheShape(500 * model.token_kb, 0, 0, 0, kv_heads=8, context_tokens=context_tokens)
-        facts = Facts(ram=ServerRam(0, MemoryUse(0)), model=HubModel("llama", round(model.weights_gb * GB), shape, Parsers()))
+        facts = Facts(
+            ram=ServerRam(0, MemoryUse(MEASURED.process_bytes, is_complete=True)),
+            model=HubModel("llama", model.weights_bytes, shape, Parsers()),
+        )
         entries[name] = ModelSpec(name, "command", f"path:{name}", context_tokens=0, max_parallel=SLOTS, preset="vllm"), facts
     wanted = wanted_cards(Catalogue([recipe_for(*each, machine).spec for each in entries.values()]), machine)
     machine = replace(machine, has_spare_cards=wanted <= gpus)
@@ -65,34 +71,42 @@ def cluster_of(
 ) -> dict[str, Any]:
     """Return the arguments of a `Simulation` that describe its workers and their servers."""
     configs = []
-    for first in range(0, gpus, settings.per_worker):
-        count = min(settings.per_worker, gpus - first)
+    machines, weights = settings.machines, {name: each.weights_bytes for name, each in models.items()}
+    for count in machines.split(gpus):
+        mode = machines.mode(count, card_bytes)
         cards = [MemoryPool(f"gpu{number}", card_bytes, total_bytes=card_bytes) for number in range(count)]
-        pools = MemoryPool(HOST, round(count * card_bytes * RAM_PER_GPU_BYTE)), *cards
-        sleepers = SLEEPERS_PER_GPU * count if settings.sleeps else 0
-        weights = tuple([(name, round(each.weights_gb * GB)) for name, each in models.items()])
-        capacity = Capacity(sum([each.capacity_bytes for each in pools]), 0, QUEUE_CAPACITY, pools=pools, max_sleepers=sleepers)
-        configs.append(SimWorkerConfig(capacity, storage=Storage(sleepers=sleepers, weights=weights if sleepers else ()), options=options))
+        pools = MemoryPool(HOST, round(MEMORY_SHARE * mode.ram_bytes)), *cards
+        capacity = Capacity(sum([each.capacity_bytes for each in pools]), 0, QUEUE_CAPACITY, pools=pools)
+        storage = Storage(sleep=mode, weights=weights) if machines.sleeps else Storage()
+        configs.append(
+            SimWorkerConfig(capacity if machines.sleeps else replace(capacity, max_sleepers=0), storage=storage, options=options)
+        )
     return {
         "workers": len(configs),
         "configs": configs,
         "server": {name: each.server for name, each in models.items()},
-        "load": {name: each.load_s for name, each in models.items()},
+        "load": {name: machines.physics.load_s(each.weights_bytes) for name, each in models.items()},
         "warm": False,
         "may_queue": True,
         "reports": Reports(),
+        "plane": settings.plane,
+        "tuning": settings.tuning,
     }
 
 
-def run_roost(traffic: Traffic, gpus: int, seed: int, settings: Settings) -> Score:
-    """Run the traffic with Roost's defaults."""
+def simulation_of(traffic: Traffic, gpus: int, seed: int, settings: Settings) -> Simulation:
+    """Return a cluster that is about to get the traffic."""
     models = {f"m{number}": model for number, model in enumerate(traffic.models)}
     options: dict[str, ModelOptions] = {}
     if settings.has_sizes:
         specs = [with_size(name, each.size_bytes) for name, each in models.items()]
     else:
         specs, options = without_sizes(models, traffic.card_bytes, gpus)
-    simulation = Simulation(**cluster_of(models, traffic.card_bytes, gpus, settings, options), models=specs, trace=traffic.asks, seed=seed)
-    run = simulation.run(duration_s=traffic.asks[-1].at_s + 1.0)
+    return Simulation(**cluster_of(models, traffic.card_bytes, gpus, settings, options), models=specs, trace=traffic.asks, seed=seed)
+
+
+def run_roost(traffic: Traffic, gpus: int, seed: int, settings: Settings) -> Score:
+    """Run the traffic."""
+    run = simulation_of(traffic, gpus, seed, settings).run(duration_s=traffic.asks[-1].at_s + 1.0)
     log = run.ledger
     return score(traffic, {number: (log.ttft_s[number], log.sojourn_s[number]) for number in log.served()}, round(run.totals["loads"]))

@@ -1,4 +1,4 @@
-"""Draw traffic for many models from ServeGen's customers, Azure's chats and Chatbot Arena, and score a run of it."""
+"""Draw traffic for many models from ServeGen's customers, Azure's chats, Chatbot Arena and Chutes, and score a run of it."""
 
 import csv
 import gzip
@@ -27,6 +27,11 @@ GOOD_TOKEN_S: Final = 0.1
 HEAVY_PROMPTS: Final = 5  # times Azure's lengths
 HEAVY_RAMP_S: Final = 900.0
 HEAVY_WARM_UP_S: Final = 1200.0
+CHUTES_MODELS: Final = 40
+CHUTES_S: Final = 7200.0
+CHUTES_MOST_PER_HOUR: Final = 600
+CHUTES_LEAST_GAP_S: Final = 0.5  # a model's median
+LENGTH_DEVIATION: Final = 0.7  # of a length's logarithm
 
 
 class Model(NamedTuple):
@@ -38,8 +43,8 @@ class Model(NamedTuple):
     slowness: float = 1.0
 
     @property
-    def load_s(self) -> float:
-        return 30.0 + 1.4 * self.weights_gb
+    def weights_bytes(self) -> int:
+        return round(self.weights_gb * GB)
 
     @property
     def size_bytes(self) -> int:
@@ -55,7 +60,7 @@ class Model(NamedTuple):
             read_s=usual.read_s * self.token_kb / 131,
             kv_token_bytes=1000 * self.token_kb,
             slowness=self.slowness,
-            fixed_bytes=round(self.weights_gb * GB) + OVERHEAD_BYTES,
+            fixed_bytes=self.weights_bytes + OVERHEAD_BYTES,
         )
 
 
@@ -83,6 +88,7 @@ class Traffic(NamedTuple):
     asks: list[Ask]
     warm_up: int
     card_bytes: int = CARD_BYTES
+    good_ttft_s: float = GOOD_TTFT_S
 
 
 class Score(NamedTuple):
@@ -147,6 +153,7 @@ def draw_traffic(folder: Path, name: str, seed: int) -> Traffic:
     - A `market` of 40 mostly quiet models, or the 27 of Chatbot `arena`.
     - 12 `busy` models on 24 GB GPUs.
     - `heavy` long prompts for 16 models, of which the largest are busiest.
+    - 40 of the quieter models of `chutes`, at their recorded rates.
     """
     rng = Random(f"{name} {seed}")
     lengths = _chat_lengths(folder)
@@ -158,6 +165,8 @@ def draw_traffic(folder: Path, name: str, seed: int) -> Traffic:
         asks = list(_customers_asks(folder, rng, 12, 6, 2.5, (0.5, 30.0)))
     elif name == "arena":
         asks = _arena_asks(folder)
+    elif name == "chutes":
+        asks = list(_chutes_asks(folder, rng))
     else:
         ramped = [each for each in _customers_asks(folder, rng, 16, 4, 3.0, (0.5, 100.0)) if rng.random() < each.at_s / HEAVY_RAMP_S]
         drawn = zip(ramped, rng.choices(lengths, k=len(ramped)), strict=True)
@@ -182,6 +191,24 @@ def _arena_asks(folder: Path) -> list[Ask]:
     ]
 
 
+def _chutes_asks(folder: Path, rng: Random) -> Iterator[Ask]:
+    """Give each model log-normal gaps with its recorded median and mean, and log-normal lengths around its own medians."""
+    with (folder / "chutes/chutes_models.csv").open() as file:
+        rows = list(csv.DictReader(file))
+    quiet = [row for row in rows if float(row["per_hour"]) <= CHUTES_MOST_PER_HOUR and float(row["gap_median_s"]) > CHUTES_LEAST_GAP_S]
+    for model, row in enumerate(rng.sample(quiet, CHUTES_MODELS)):
+        median_s = float(row["gap_median_s"])
+        # Even exponential gaps have a mean of their median over ln 2.
+        deviation = math.sqrt(2 * math.log(max(1 / math.log(2), float(row["gap_mean_s"]) / median_s)))
+        at_s = -CHUTES_S / 2
+        while (at_s := at_s + median_s * rng.lognormvariate(0, deviation)) < CHUTES_S:
+            if at_s > 0:
+                prompt, answer = [
+                    round(int(row[key]) * rng.lognormvariate(0, LENGTH_DEVIATION)) for key in ("prompt_median", "answer_median")
+                ]
+                yield Ask(at_s, model, prompt, answer)
+
+
 def _bounded(ask: Ask, model: int, conversation: int) -> Ask:
     """Cap a request's lengths. As a conversation of its own, it has hashes but shares no prefix."""
     prompt_tokens = max(1, min(MAX_PROMPT_TOKENS, ask.prompt_tokens))
@@ -193,7 +220,7 @@ def score(traffic: Traffic, times: Mapping[int, tuple[float, float]], loads: int
     verdicts = defaultdict[int, list[bool]](list)
     for number, ask in list(enumerate(traffic.asks))[traffic.warm_up :]:
         ttft_s, whole_s = times.get(number, (math.inf, math.inf))
-        verdicts[ask.model].append(ttft_s <= GOOD_TTFT_S and whole_s <= GOOD_TTFT_S + GOOD_TOKEN_S * ask.output_tokens)
+        verdicts[ask.model].append(ttft_s <= traffic.good_ttft_s and whole_s <= traffic.good_ttft_s + GOOD_TOKEN_S * ask.output_tokens)
     good = fmean([each for of_model in verdicts.values() for each in of_model])
     worst_model = max(verdicts, key=lambda model: verdicts[model].count(False))
     return Score(100.0 * good, 100.0 * fmean(map(fmean, verdicts.values())), loads, worst_model)

@@ -8,6 +8,7 @@ A case is a random cluster and workload (`Regime`) of one kind:
 - `gossip`: every worker has its own scheduler.
 - `hot`: 30 workers with their own schedulers serve 1 to 3 busy models, so that schedulers with stale state compete for free slots.
 - `tenants`: a noisy tenant floods the cluster, and a quiet tenant's TTFT is scored.
+- `sleep`: a start takes 30 s, and evicted servers sleep.
 - `traces`: arrivals and response lengths come from a request trace.
 
 A case's score is the mean TTFT, p95 TTFT and number of model loads. A rule's worth is the geometric mean, over cases, of the
@@ -31,8 +32,8 @@ from roost.sim.traces import models_of
 from roost.sim.workload import Ask
 from tournament.regimes import UNLIKE, Regime, endless_regimes
 
-PLAIN, SHORT, GOSSIP, HOT, TENANTS, TRACES = "plain", "short", "gossip", "hot", "tenants", "traces"
-KINDS = (PLAIN, SHORT, UNLIKE, GOSSIP, HOT, TENANTS, TRACES)
+PLAIN, SHORT, GOSSIP, HOT, TENANTS, SLEEP, TRACES = "plain", "short", "gossip", "hot", "tenants", "sleep", "traces"
+KINDS = (PLAIN, SHORT, UNLIKE, GOSSIP, HOT, TENANTS, SLEEP, TRACES)
 QUIET, NOISY = Tenant("quiet"), Tenant("noisy")
 QUIET_BUSY, FLOOD_BUSY = 0.2, 1.3  # offered loads, as fractions of all slots
 FAILED_S = 30.0  # a failed request counts as having waited at least the queue timeout
@@ -40,6 +41,7 @@ FLOOR_S = 0.005  # added to both sides of a ratio of TTFTs, so that unnoticeable
 LONGEST_S, LONGEST_IF_SHORT_S = 120.0, 30.0  # simulated time; with short responses, requests arrive much faster
 SHORT_SERVICE_S = 0.2
 HOT_WORKERS, HOT_MODELS, HOT_BUSY, HOT_LOAD_S, HOT_S, HOT_REQUESTS = 30, 3, 0.7, 0.3, 15.0, 700
+SLEEP_START_S, SLEEP_S = 30.0, 600.0
 MIN_REQUESTS = 200  # few regimes of the kind SHORT have fewer
 
 
@@ -68,6 +70,8 @@ class AblationCase:
     def duration_s(self) -> float:
         if self.kind == HOT:
             return HOT_S
+        if self.kind == SLEEP:
+            return SLEEP_S
         return min(LONGEST_IF_SHORT_S if self.kind == SHORT else LONGEST_S, self.regime.duration_s)
 
     def fits(self, max_requests: int) -> bool:
@@ -160,6 +164,8 @@ def _of_kind(kind: str, regime: Regime) -> Regime:
     """Adapt a random cluster configuration to the workload type `kind`. For example, "hot" gets many workers and few models."""
     if kind == HOT:
         return replace(regime, workers=HOT_WORKERS, models=1 + regime.models % HOT_MODELS, load_s=HOT_LOAD_S)
+    if kind == SLEEP:
+        return replace(regime, load_s=SLEEP_START_S, sleeps=True)
     return replace(regime, answers=UNLIKE) if kind == UNLIKE else regime
 
 

@@ -5,10 +5,11 @@ response, so only their distribution is the same.
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import islice, takewhile
 from random import Random
 from statistics import fmean
+from typing import Any
 
 from roost.cluster.catalogue import ModelSpec
 from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
@@ -20,7 +21,10 @@ from roost.sim.load.distributions import deterministic, drifting, exponential, g
 from roost.sim.planes.report_links import Reports
 from roost.sim.seeds import rng_for
 from roost.sim.simulation import Simulation
+from roost.sim.workers.machine import SleepMode
 from roost.sim.workers.models import equal_models
+from roost.sim.workers.physics import MEASURED
+from roost.sim.workers.storage import Storage
 from roost.sim.workload import Ask, Tokens
 from roost.worker.core.published_speeds import BANDWIDTH_BY_TIER, DEFAULT_TIER
 
@@ -46,6 +50,8 @@ AGENT_TASKS = 10  # a run lasts this many tasks of an agent, if each waits for 2
 PROMPT_TOKENS, ANSWER_TOKENS, MAX_ANSWER_TOKENS = 200, 100, 100_000
 DELAYS = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005, spread=0.5)
 REPORTS = Reports()
+MEASURED_MODEL_BYTES = 16.4e9
+RAM_MODELS = 32  # of mean size, that a worker's RAM holds
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +66,7 @@ class Regime:
     - `users`: if above 0, this many users replace the open loop and `busy`. Each waits for its response, thinks for a mean of `think_s`,
       and then keeps its model with probability `stickiness`.
     - `agents`: if above 0, this many coding agents replace the open loop and `busy`. They share out the models.
+    - `sleeps`: each worker has a GPU, and evicted servers sleep. A model of mean size swaps as fast as the measured one.
     """
 
     workers: int
@@ -79,6 +86,7 @@ class Regime:
     think_s: float = 0.0
     stickiness: float = 0.0
     agents: int = 0
+    sleeps: bool = False
 
     @property
     def is_overcommitted(self) -> bool:
@@ -112,7 +120,7 @@ class Regime:
             traffic = f"{self.agents} agents"
         return (
             f"{self.workers}×{self.slots}×{self.spaces}, {self.models} models z{self.skew:g}, {self.service_s:g} s service, "
-            f"{self.load_s:g} s loads, {traffic}{extras}"
+            f"{self.load_s:g} s loads, {traffic}{extras}{' sleeping' * self.sleeps}"
         )
 
     def requests(self, seed: int) -> Iterator[Ask]:
@@ -186,7 +194,7 @@ class Regime:
             tokens=Tokens(deterministic(PROMPT_TOKENS), exponential(ANSWER_TOKENS)),
             server=dict.fromkeys([spec.name for spec in specs], self._server()),
             models=specs,
-            memory_bytes=memory_bytes,
+            **(_with_sleep(memory_bytes, mean_bytes) if self.sleeps else {"memory_bytes": memory_bytes}),
             warm=False,
             queue_capacity=QUEUE_CAPACITY,
             policy=policy,
@@ -197,6 +205,15 @@ class Regime:
             may_queue=True,
             tuning=tuning,
         )
+
+
+def _with_sleep(gpu_bytes: int, mean_bytes: int) -> dict[str, Any]:
+    """Return the arguments of a simulation whose workers have RAM for all sleepers, and the measured physics at the models' scale."""
+    scale = mean_bytes / MEASURED_MODEL_BYTES
+    scaled = {name: type(each)(scale * each) for name, each in asdict(MEASURED).items() if "bytes" in name}
+    ram_bytes = RAM_MODELS * mean_bytes
+    storage = Storage(sleep=SleepMode(ram_bytes, replace(MEASURED, **scaled)))
+    return {"gpus": 1, "gpu_bytes": gpu_bytes, "host_bytes": ram_bytes, "storage": storage}
 
 
 def random_regimes(number: int, seed: int) -> list[Regime]:
