@@ -128,7 +128,7 @@ class Lru:
             self._unstarted.remove(replica)
             self._loads += 1
             gpu, physics = replica.gpu, self._physics
-            swap_s = bool(replica.victims) * physics.stop_s + physics.load_s(self._traffic.models[replica.model].weights_bytes)
+            swap_s = (physics.stop_s if replica.victims else 0.0) + physics.load_s(self._traffic.models[replica.model].weights_bytes)
             gpu.free_at = max(gpu.free_at, self._events.now) + swap_s
             self._events.at(gpu.free_at, self._ready, replica)
 

@@ -14,7 +14,7 @@ from gpus.machines import Machines
 from gpus.traffic import Traffic
 from roost.sim.batching.batch import BatchedRequest
 from roost.sim.workers.cards import CardTurns
-from roost.sim.workers.machine import Done, Machine, Server
+from roost.sim.workers.machine import Done, SimMachine, SimProcess
 
 WAKE_DRAIN_AFTER_S: Final = 1.0  # that a sleeper's requests wait before busy models give way
 UNPARKED: Final = 2  # sleepers on each GPU
@@ -27,7 +27,7 @@ class _Sleeper:
 
     model: int
     gpu: Gpu
-    server: Server
+    server: SimProcess
     used_at: float
     is_changing: bool = True
     is_parked: bool = False
@@ -39,14 +39,14 @@ class SleepingLru(Lru):
 
     def __init__(self, traffic: Traffic, count: int, machines: Machines) -> None:
         super().__init__(traffic, count, machines.physics)
-        self._machine_of: dict[Gpu, Machine] = {}
+        self._machine_of: dict[Gpu, SimMachine] = {}
         gpus = iter(self._gpus)
         for size in machines.split(count):
-            machine = Machine(machines.mode(size, traffic.card_bytes), self._events)
+            machine = SimMachine(machines.mode(size, traffic.card_bytes), self._events)
             self._machine_of |= {next(gpus): machine for _ in range(size)}
         self._turns = {gpu: CardTurns() for gpu in self._gpus}
         self._sleepers: list[_Sleeper] = []
-        self._servers: dict[Replica, Server] = {}
+        self._servers: dict[Replica, SimProcess] = {}
         self._draining: dict[Replica, _Sleeper] = {}
         self._waking: dict[Replica, _Sleeper] = {}
 
@@ -157,7 +157,7 @@ class SleepingLru(Lru):
 
         self._turns[sleeper.gpu].run(sleeper, (0,), lambda end_turn: step(partial(done, end_turn)), is_shared=True)
 
-    def _free_ram(self, machine: Machine) -> None:
+    def _free_ram(self, machine: SimMachine) -> None:
         stoppable = [each for each in self._sleepers if self._machine_of[each.gpu] is machine and not each.is_changing]
         for sleeper in sorted(stoppable, key=lambda each: (not self._replicas[each.model], each.used_at)):
             if machine.used_bytes + self._physics.system_bytes <= machine.mode.ram_bytes:

@@ -120,7 +120,7 @@ class Regime:
             traffic = f"{self.agents} agents"
         return (
             f"{self.workers}×{self.slots}×{self.spaces}, {self.models} models z{self.skew:g}, {self.service_s:g} s service, "
-            f"{self.load_s:g} s loads, {traffic}{extras}{' sleeping' * self.sleeps}"
+            f"{self.load_s:g} s loads, {traffic}{extras}{' sleeping' if self.sleeps else ''}"
         )
 
     def requests(self, seed: int) -> Iterator[Ask]:

@@ -7,7 +7,7 @@ import pytest
 
 from roost.sim import Ask, BatchingServer, Physics, Simulation, SleepMode, Storage, equal_models
 from roost.sim.event_queue import EventQueue
-from roost.sim.workers.machine import Machine
+from roost.sim.workers.machine import SimMachine
 
 GB = 10**9
 SIZE, WEIGHTS, START_S = 20 * GB, 16 * GB, 50.0
@@ -50,7 +50,7 @@ def test_without_parking_the_sleepers_residues_fill_a_gpu():
 
 def test_wakes_from_the_disk_share_it():
     events, woken_at = EventQueue(), []
-    machine = Machine(SleepMode(PHYSICS.system_bytes), events)
+    machine = SimMachine(SleepMode(PHYSICS.system_bytes), events)
     servers = [machine.start(WEIGHTS) for _ in range(3)]
     for server in servers:
         machine.sleep(server, lambda: None)

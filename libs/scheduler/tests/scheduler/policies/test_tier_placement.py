@@ -251,3 +251,18 @@ def test_an_adapters_requests_use_all_replicas_of_a_worker():
     state = gpu_worker("w", 2, on_gpu("a", 0, max_parallel=4), on_gpu("a", 1, max_parallel=4, number=2), stored={"a-support": LOADED})
     decider = cluster(replace(state, timings={**state.timings, "a-support": ModelTiming(load_time_s=LOAD_S)}))
     assert sorted(place(decider, "a-support").replica for _ in range(8)) == [1] * 4 + [2] * 4
+
+
+def test_a_model_that_was_stopped_beside_sleepers_is_not_priced_as_one():
+    def eviction_s(timing):
+        decider = cluster(worker("w", "b", stored={"a": ASLEEP}, timings={"a": ModelTiming(1.0, LOAD_S, wake_time_s=WAKE_S), "b": timing}))
+        add_demand(decider, "b")
+        return cost_on(decider, "w").eviction_s
+
+    stopped = ModelTiming(1.0, LOAD_S, unload_time_s=1.0)
+    assert eviction_s(stopped) > 5 * eviction_s(replace(stopped, wake_time_s=WAKE_S))
+
+
+def test_plans_wake_a_sleeper_instead_of_starting_beside_it():
+    fleet = cluster(gpu_worker("w", 2, asleep=[("a", 0)])).placer.fleet
+    assert fleet.loaders("a") == [fleet.get("w")]

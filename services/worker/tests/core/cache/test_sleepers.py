@@ -147,3 +147,14 @@ def test_a_load_waits_for_a_short_response_instead_of_stopping_a_server_that_wil
     world.settle()
     assert waiting.granted_at is not None
     assert ("abcd" in world.names(Stage.ASLEEP)) == is_kept
+
+
+def test_a_load_does_not_wait_for_a_long_start_on_another_gpu_to_save_a_sleeper():
+    world = World(gpus=2, load_s={"f": 600.0})
+    world.visit("ab")
+    world.core.lifecycle.set_pools((MemoryPool(HOST, 100), MemoryPool("gpu0", 42), MemoryPool("gpu1", 42)), world.now)
+    world.core.commands.unload("b", world.now)
+    world.settle()
+    world.core.arrive(Request("f"), world.now)
+    world.core.arrive(Request("c"), world.now)
+    assert (world.names(Stage.LOADING), world.names(Stage.CLOSING)) == ("f", "a")

@@ -122,7 +122,7 @@ def _factor(given: str) -> float:
 
 def usual_changes(history: History) -> list[ClusterChange]:
     """Return the changes to show if the user names none."""
-    can_sleep = _has_gpus(history) and not _has_sleep(history)
+    can_sleep = bool(history.weights) and not _has_sleep(history)
     applies = {"workers=-1": len(history.workers) > 1, "workers=+1": True, "memory=2x": True, "sleep": can_sleep, "traffic=2x": True}
     texts = list(filter(applies.get, applies))
     return [parse_change(text, history) for text in texts]
@@ -174,7 +174,7 @@ def _changed(worker: SimWorkerConfig, change: ClusterChange, history: History) -
         mode = default_sleep(pools)
         physics = (storage.sleep or mode).physics
         mode = replace(mode, physics=replace(physics, disk_bytes_per_s=change.disk_bytes_per_s or physics.disk_bytes_per_s))
-        storage = replace(storage, sleep=mode, weights=history.weights if change.sleeps else storage.weights)
+        storage = replace(storage, sleep=mode, weights=history.weights)
     return replace(worker, capacity=replace(capacity, memory_bytes=memory_bytes, pools=tuple(pools)), storage=storage)
 
 

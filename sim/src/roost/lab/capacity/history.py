@@ -28,6 +28,7 @@ from roost.worker.core.worker_core import Capacity
 MIN_REQUESTS: Final = 50  # with fewer, a p95 rests on 2 requests
 MAX_GAP_S: Final = 900.0  # a longer pause is shortened, which saves simulating idle nights
 QUEUE_CAPACITY: Final = 256  # a worker's default, which it does not report
+MIN_RAM_BYTES_PER_S: Final = 6e9  # a slower wake is taken to be from the disk
 # The outcomes that more capacity could have prevented.
 REJECTED: Final = frozenset({"no_capacity", "no_workers", "no_worker_took_it", "deadline_impossible", "timed_out"})
 
@@ -64,7 +65,7 @@ class History:
     real: Outcome
     notes: Sequence[str]
     servers: Mapping[str, BatchingServer] = field(default_factory=dict)
-    weights: Mapping[str, int] = field(default_factory=dict)  # of the models on GPUs
+    weights: Mapping[str, int] = field(default_factory=dict)  # of the models that could sleep
 
 
 def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent], state: ClusterState, now: float) -> History:
@@ -109,8 +110,7 @@ def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent]
         sum(event.event in ("loaded", "woke") and first <= event.at <= last and event.model in load_s for event in events),
     )
     weights = _weights(specs, catalogue, workers)
-    sleeping = {name: size_bytes for name, size_bytes in weights.items() if catalogue[name].engine == COMMAND}
-    configs = [_config(worker, names, at_start, events, sleeping) for worker in workers]
+    configs = [_config(worker, names, at_start, events, weights) for worker in workers]
     if are_external:
         configs = [replace(config, warm=tuple(names)) for config in configs]
     asks = _asks(kept, bases, names)
@@ -174,10 +174,10 @@ def _spec(model: CatalogueModel, size_bytes: int, loads: Sequence[ModelEvent], w
 
 
 def _weights(specs: Sequence[ModelSpec], catalogue: Mapping[str, CatalogueModel], workers: Sequence[WorkerState]) -> dict[str, int]:
-    """Return the weights of the models on GPUs: a sleeper's file, else the model's files, else all of its GPU memory."""
+    """Return the weights of the servers on GPUs, which may sleep: a sleeper's file, else the model's files, else all of its GPU memory."""
     weights = {}
     for spec in specs:
-        if spec.footprint is not None and spec.footprint.gpus:
+        if catalogue[spec.name].engine == COMMAND and spec.footprint is not None and spec.footprint.gpus:
             files = [worker.stored[spec.name].sleeper.file_bytes for worker in workers if spec.name in worker.stored]
             weights[spec.name] = max([0, *files]) or catalogue[spec.name].file_bytes or sum(spec.footprint.gpu_sizes)
     return weights
@@ -189,18 +189,20 @@ def default_sleep(pools: Sequence[MemoryPool]) -> SleepMode:
 
 
 def _storage(worker: WorkerState, events: Sequence[ModelEvent], weights: Mapping[str, int]) -> Storage:
-    """Return the sleep of a worker whose servers have slept, at the speed of its median wake."""
+    """Return the sleep of a worker whose servers have slept, at the median speeds of its wakes."""
     wakes = [each for each in events if each.event == "woke"]
     if not (worker.pools and (wakes or replicas_in(worker, StorageTier.ASLEEP))):
         return Storage()
     mode = default_sleep(worker.pools)
-    if speeds := [weights[each.model] / each.seconds for each in wakes if each.seconds and each.model in weights]:
-        mode = replace(mode, physics=replace(mode.physics, ram_bytes_per_s=statistics.median(speeds)))
-    return Storage(sleep=mode, weights=weights)
+    speeds = [weights[each.model] / each.seconds for each in wakes if each.seconds and each.model in weights]
+    from_ram = [each for each in speeds if each >= MIN_RAM_BYTES_PER_S] or [mode.physics.ram_bytes_per_s]
+    from_disk = [each for each in speeds if each < MIN_RAM_BYTES_PER_S] or [mode.physics.disk_bytes_per_s]
+    physics = replace(mode.physics, ram_bytes_per_s=statistics.median(from_ram), disk_bytes_per_s=statistics.median(from_disk))
+    return Storage(sleep=replace(mode, physics=physics), weights=weights)
 
 
 def _config(
-    worker: WorkerState, names: Sequence[str], at_start: set[tuple[str, str]], events: Sequence[ModelEvent], sleeping: Mapping[str, int]
+    worker: WorkerState, names: Sequence[str], at_start: set[tuple[str, str]], events: Sequence[ModelEvent], weights: Mapping[str, int]
 ) -> SimWorkerConfig:
     own = [event for event in events if event.worker == worker.node_id]
     slots = max(own, key=lambda event: event.at).worker_slots if own else 0
@@ -208,4 +210,4 @@ def _config(
     pinned = frozenset(name for name, status in worker.models.items() if status.is_pinned and name in names)
     capacity = Capacity(worker.memory_capacity_bytes, slots, QUEUE_CAPACITY, pools=pools)
     warm = tuple(name for name in names if name in pinned or (worker.node_id, name) in at_start)
-    return SimWorkerConfig(capacity, warm, storage=_storage(worker, own, sleeping), pinned=pinned)
+    return SimWorkerConfig(capacity, warm, storage=_storage(worker, own, weights), pinned=pinned)

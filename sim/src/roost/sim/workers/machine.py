@@ -73,7 +73,7 @@ class SharedDisk:
 
 
 @dataclass(eq=False, slots=True)
-class Server:
+class SimProcess:
     """One server's processes. `is_saved` means that its file or its copy in RAM is complete."""
 
     weights_bytes: int
@@ -83,7 +83,7 @@ class Server:
     after_write: list[Done] | None = None  # set while its file is being written
 
 
-class Machine:
+class SimMachine:
     """The page cache drops the least recently used pages first. A start's own read passes through it too."""
 
     def __init__(self, mode: SleepMode, event_queue: EventQueue) -> None:
@@ -91,50 +91,51 @@ class Machine:
         self._physics = mode.physics
         self._event_queue = event_queue
         self._disk = SharedDisk(event_queue, mode.physics.disk_bytes_per_s)
-        self._servers: set[Server] = set()
+        self._servers: set[SimProcess] = set()
         self._cached: dict[object, int] = {}  # the bytes of each file, least recently used first
 
-    def host_bytes(self, server: Server, *, is_saved: bool, is_parked: bool) -> int:
+    def host_bytes(self, server: SimProcess, *, is_saved: bool, is_parked: bool) -> int:
         """Return the RAM that a server's processes take in such a state."""
         physics = self._physics
         copy_bytes = physics.pinned_factor * server.weights_bytes if is_saved and not self.mode.writes_weights else 0.0
-        return round(physics.process_bytes + copy_bytes + is_parked * physics.parked_factor * physics.residue_bytes)
+        parked_bytes = physics.parked_factor * physics.residue_bytes if is_parked else 0.0
+        return round(physics.process_bytes + copy_bytes + parked_bytes)
 
     @property
     def used_bytes(self) -> int:
         """The RAM of all servers' processes."""
         return sum([self.host_bytes(each, is_saved=each.is_saved, is_parked=each.is_parked) for each in self._servers])
 
-    def cached_bytes(self, server: Server) -> int:
+    def cached_bytes(self, server: SimProcess) -> int:
         """Return how much of a server's file is in the page cache."""
         return self._cached.get(server, 0)
 
-    def start(self, weights_bytes: int) -> Server:
+    def start(self, weights_bytes: int) -> SimProcess:
         """Begin a server's start. Its read of the model's files slows other transfers, but is part of its own `load_s`."""
-        server = Server(weights_bytes)
+        server = SimProcess(weights_bytes)
         self._servers.add(server)
         self._disk.transfer(weights_bytes, partial(self._use, object(), weights_bytes))
         return server
 
-    def stop(self, server: Server) -> None:
+    def stop(self, server: SimProcess) -> None:
         """End a server, and with it its file."""
         self._servers.discard(server)
         self._cached.pop(server, None)
 
-    def write(self, server: Server) -> None:
+    def write(self, server: SimProcess) -> None:
         """Begin to write a server's file, unless it has begun."""
         if not server.is_saved and server.after_write is None:
             server.after_write = []
             slowdown = max(1.0, self._physics.disk_bytes_per_s / self._physics.write_bytes_per_s)
             self._disk.transfer(slowdown * server.weights_bytes, partial(self._written, server))
 
-    def _written(self, server: Server) -> None:
+    def _written(self, server: SimProcess) -> None:
         waiting, server.after_write, server.is_saved = server.after_write or [], None, True
         self._use_file(server)
         for done in waiting:
             done()
 
-    def sleep(self, server: Server, done: Done) -> None:
+    def sleep(self, server: SimProcess, done: Done) -> None:
         """Free a server's GPU memory, except for its residue."""
         physics, server.is_asleep = self._physics, True
         if not self.mode.writes_weights:
@@ -147,13 +148,13 @@ class Machine:
         else:
             server.after_write.append(partial(self._after, physics.sleep_s, done))
 
-    def park(self, server: Server, done: Done) -> None:
+    def park(self, server: SimProcess, done: Done) -> None:
         """Move a sleeper's residue to RAM."""
         server.is_parked = True
         self._make_room()
         self._after(self._physics.park_s, done)
 
-    def wake(self, server: Server, done: Done) -> None:
+    def wake(self, server: SimProcess, done: Done) -> None:
         """Bring a sleeper's weights back to its GPU."""
         server.is_asleep = False
         if server.is_parked:
@@ -168,7 +169,7 @@ class Machine:
                 server.weights_bytes - cached_bytes, partial(self._after, cached_bytes / self._physics.ram_bytes_per_s, done)
             )
 
-    def _use_file(self, server: Server) -> None:
+    def _use_file(self, server: SimProcess) -> None:
         if server in self._servers:
             self._use(server, server.weights_bytes)
 

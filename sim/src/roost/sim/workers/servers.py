@@ -8,7 +8,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.memory.pools import Footprint, Holding
 from roost.sim.event_queue import EventQueue
 from roost.sim.workers.cards import CardTurns
-from roost.sim.workers.machine import Done, Machine, Server
+from roost.sim.workers.machine import Done, SimMachine, SimProcess
 from roost.sim.workers.storage import Storage
 from roost.worker.core.cache.residency import Parking, Residency, Stage
 from roost.worker.core.cache.sleep import MAX_MEASURE_S, MEASURE_S
@@ -37,8 +37,8 @@ class SimServers:
         self._start_of = start_of
         self._apply = apply
         self._turns = CardTurns()
-        self._machine = None if storage.sleep is None else Machine(storage.sleep, event_queue)
-        self._servers: dict[Residency, Server] = {}  # those that can sleep
+        self._machine = None if storage.sleep is None else SimMachine(storage.sleep, event_queue)
+        self._servers: dict[Residency, SimProcess] = {}  # those that can sleep
         self._is_review_due = False
 
     def load(self, residency: Residency) -> None:
@@ -66,15 +66,24 @@ class SimServers:
             self._turns.run(residency, residency.cards, step, is_shared=True)
 
     def adopt(self, residency: Residency) -> None:
-        """Give a model its server, and tell the core what that would keep while asleep."""
+        """Give a model that is loaded from the beginning its server."""
+        self._launch(residency)
+        self._plan_sleep(residency)
+
+    def _launch(self, residency: Residency) -> None:
         machine, held = self._machine, residency.footprint
         if machine is None or held is None or not held.gpus or (self._weights is not None and residency.model not in self._weights):
             return
         weights_bytes = sum(held.gpu_sizes) if self._weights is None else self._weights[residency.model]
         self._servers[residency] = machine.start(weights_bytes)
+
+    def _plan_sleep(self, residency: Residency) -> None:
+        """Tell the core what a server that has started would keep while asleep."""
+        if (machine := self._machine) is None or residency not in self._servers:
+            return
         residency.asleep = self._asleep(residency, machine, is_parked=False)
         residency.keeps_ram = True
-        residency.parking = Parking(machine.mode.moves) if machine.mode.parks and held.gpus == 1 else None
+        residency.parking = Parking(machine.mode.moves) if machine.mode.parks and len(residency.cards) == 1 else None
         if machine.mode.writes_weights:
             self._after(MEASURE_S, partial(self._write_when_due, residency, machine))
 
@@ -86,7 +95,7 @@ class SimServers:
             return
         residency.load_started_at = self._event_queue.now
         start = self._start_of(residency.model)
-        self.adopt(residency)
+        self._launch(residency)
         self._after(start.seconds, partial(self._failed if start.fails else self._ready, residency), end_turn)
 
     def _wake(self, residency: Residency, end_turn: Done) -> None:
@@ -100,6 +109,8 @@ class SimServers:
         if residency.stage is Stage.LOADING:
             self.loads += 1
             self.wakes += residency.awake is not None
+            if residency.awake is None:
+                self._plan_sleep(residency)
             self._core.lifecycle.loaded(residency, self._core.catalogue.get(residency.model).max_parallel, self._event_queue.now)
             self._review_soon()
 
@@ -109,7 +120,7 @@ class SimServers:
             self._forget(residency)
             self._core.lifecycle.failed(residency, ModelLoadFailed(residency.model, "its source is broken"), self._event_queue.now)
 
-    def _stop(self, residency: Residency, machine: Machine, end_turn: Done) -> None:
+    def _stop(self, residency: Residency, machine: SimMachine, end_turn: Done) -> None:
         def stopped() -> None:
             self._forget(residency)
             self._core.lifecycle.closed(residency, self._event_queue.now)
@@ -131,7 +142,7 @@ class SimServers:
             self._after(MEASURE_S, partial(self._follow, residency, self._machine, (residency.wakes, residency.is_parked), MEASURE_S))
             self._review_soon()
 
-    def _asleep(self, residency: Residency, machine: Machine, *, is_parked: bool) -> Holding:
+    def _asleep(self, residency: Residency, machine: SimMachine, *, is_parked: bool) -> Holding:
         awake = (residency.awake or residency.holding).footprint
         gpu_bytes = 0 if is_parked or awake is None else min(machine.mode.physics.residue_bytes, awake.gpu_bytes)
         host_bytes, cards = machine.host_bytes(self._servers[residency], is_saved=True, is_parked=is_parked), residency.cards
@@ -139,7 +150,7 @@ class SimServers:
 
     # --- what a worker does by the clock ---
 
-    def _write_when_due(self, residency: Residency, machine: Machine) -> None:
+    def _write_when_due(self, residency: Residency, machine: SimMachine) -> None:
         if (server := self._servers.get(residency)) is None or server.is_saved:
             return
         if residency.stage is Stage.READY and self._core.cache.sleepers.should_write_early(residency, self._core.catalogue):
@@ -147,7 +158,7 @@ class SimServers:
         else:
             self._event_queue.at(self._event_queue.now + MEASURE_S, lambda _: self._write_when_due(residency, machine), None)
 
-    def _follow(self, residency: Residency, machine: Machine, state: tuple[int, bool], pause_s: float) -> None:
+    def _follow(self, residency: Residency, machine: SimMachine, state: tuple[int, bool], pause_s: float) -> None:
         """Measure a sleeper less and less often, while it stays in one `state`."""
         if residency.stage is not Stage.ASLEEP or state != (residency.wakes, residency.is_parked):
             return
@@ -159,7 +170,7 @@ class SimServers:
             pause_s = min(2 * pause_s, MAX_MEASURE_S)
             self._after(pause_s, partial(self._follow, residency, machine, state, pause_s))
 
-    def _measure(self, residency: Residency, machine: Machine) -> None:
+    def _measure(self, residency: Residency, machine: SimMachine) -> None:
         if machine.mode.writes_weights:
             server = self._servers[residency]
             residency.file_bytes, residency.cached_bytes = server.weights_bytes, machine.cached_bytes(server)

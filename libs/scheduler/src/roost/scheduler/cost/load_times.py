@@ -118,9 +118,15 @@ class LoadEstimates:
         return worker.sleeping_engines
 
     def sleeps(self, candidate: Candidate, model: str) -> bool:
-        """Return whether a model is expected to sleep when the worker evicts it, because servers of its engine have slept there."""
-        engines = self.sleeping_engines(candidate)
-        return bool(engines) and (known := catalogue_entry(self._view, candidate, model)) is not None and known.engine in engines
+        """Return whether a model is expected to sleep when the worker evicts it. Until then, its engine's others tell."""
+        if not (engines := self.sleeping_engines(candidate)):
+            return False
+        worker = candidate.host
+        timing = worker.state.timings.get(model, _NO_TIMING)
+        may_be_waking = model in worker.loading
+        if timing.wake_time_s or (timing.unload_time_s and not may_be_waking):
+            return timing.wake_time_s > 0 or self.tier(worker, model) is StorageTier.ASLEEP
+        return (known := catalogue_entry(self._view, worker, model)) is not None and known.engine in engines
 
     def return_s(self, candidate: Candidate, model: str) -> float:
         """Return the seconds that a model needs to come back after an eviction: a sleep and a wake, or else a load."""

@@ -16,7 +16,7 @@ from roost.scheduler.cost.memory import Victim
 from roost.scheduler.state.candidate import Candidate
 from roost.scheduler.state.fleet import Fleet
 
-REREADS: Final = 20  # of the displaced bytes, in about the hour that a further server stays
+MAX_REREADS: Final = 20  # of the bytes that a further server displaces, if the sleepers are requested that often
 
 
 class SleeperCosts:
@@ -54,14 +54,16 @@ class SleeperCosts:
             return 0.0
         host, stored = worker.entry.state.pools[0], [worker.state.stored[each.key] for each in worker.sleepers]
         free_bytes, wanted = host.capacity_bytes - host.used_bytes, self._estimates.holding(candidate, model)
+        returns = {each: demand.rate(each.model, now) * demand.window_s for each in worker.sleepers}
         is_cache_short = sum([each.sleeper.file_bytes for each in stored]) > free_bytes
-        reads_s = REREADS * wanted.size_bytes / DISK_BYTES_PER_S if is_cache_short else 0.0
+        reads_s = min(MAX_REREADS, math.fsum(returns.values())) * wanted.size_bytes / DISK_BYTES_PER_S if is_cache_short else 0.0
         if free_bytes >= max(wanted.host_bytes, *[each.size_bytes for each in stored]):
             return reads_s
+        if not all(self._is_only(worker, each) for each in returns):
+            return reads_s
         # A model that has been used is more likely than not to return some day.
-        chances = [(each, max(0.5, -math.expm1(-demand.rate(each.model, now) * demand.window_s))) for each in worker.sleepers]
         return reads_s + min(
-            [self._is_only(worker, each) * chance * self._loads.disk_load_s(worker, each.model) for each, chance in chances]
+            [max(0.5, -math.expm1(-count)) * self._loads.disk_load_s(worker, each.model) for each, count in returns.items()]
         )
 
     def _is_only(self, worker: Candidate, replica: Replica) -> bool:

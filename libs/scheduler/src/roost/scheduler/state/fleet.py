@@ -117,7 +117,7 @@ class Fleet:
         return None if worker is None else worker.record_of(Replica(model, int(number)))
 
     def loader_on(self, worker: Candidate, model: str) -> Candidate | None:
-        """Return the candidate by which to price a load of the model on this worker, or None if it can start no further replica."""
+        """Return the candidate by which to price a load of the model on this worker, a wake if there is one, or None."""
         return next(iter(self.loaders_on(worker, model)), None)
 
     def loaders_on(self, worker: Candidate, model: str) -> Sequence[Candidate]:
@@ -130,8 +130,9 @@ class Fleet:
         return found or ((worker,) if is_first else ())
 
     def loaders(self, model: str) -> list[Candidate]:
-        """Return `loaders_on` for all workers that can load the model, or another replica of it."""
-        return [loader for group in self.groups_for(model) for each in group.members for loader in self.loaders_on(each, model)]
+        """Return the result of `loader_on` for each worker that can load the model, or another replica of it."""
+        found = [self.loader_on(each, model) for group in self.groups_for(model) for each in group.members]
+        return [each for each in found if each is not None]
 
     def candidates(self) -> Iterable[Candidate]:
         """Return all workers that can take new requests, in the order in which they joined."""

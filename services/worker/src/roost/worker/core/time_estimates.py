@@ -66,11 +66,16 @@ class TimeEstimates:
         wake_s = self.reload_s(residency.model, residency) if residency.awake is None else self.start_s(residency)
         return self.load_s(residency.model) - wake_s
 
-    def busy_s(self, residency: Residency, now: float) -> float:
-        """Return for how long a server's requests will run. One that is late, or an overdue load, is expected to take as long again."""
-        if residency.stage is Stage.LOADING and (remaining := self.remaining_start(residency, now)).is_overdue:
-            return remaining.seconds
-        return max(self.service_s(residency.model), now - residency.running_since) if residency.is_in_use else 0.0
+    def busy_s(self, residency: Residency, now: float, *, shares_turn: bool) -> float:
+        """Return how much longer a load would wait for a server's own load and requests. What is late will take as long again.
+
+        A load that `shares_turn` on its GPUs has to wait for its start anyway, unless that is overdue.
+        """
+        running_s = max(self.service_s(residency.model), now - residency.running_since) if residency.is_in_use else 0.0
+        if residency.stage is not Stage.LOADING:
+            return running_s
+        remaining = self.remaining_start(residency, now)
+        return running_s if shares_turn and not remaining.is_overdue else running_s + remaining.seconds
 
     def reload_s(self, name: str, residency: Residency | None) -> float:
         """Return the expected seconds until a model is ready again after an eviction. One that can sleep only has to wake."""

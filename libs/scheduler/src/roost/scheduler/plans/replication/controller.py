@@ -27,6 +27,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from roost.cluster.decision import PlacementRequest
+from roost.cluster.models.tiers import StorageTier
 from roost.scheduler.cost.surplus_memory import SurplusMemory
 from roost.scheduler.plans.plan import Plan, PlanContext, PlannedLoad
 from roost.scheduler.plans.replication.model_balance import ModelBalance
@@ -111,10 +112,11 @@ class ExtraReplicas:
         ]
         return min(targets, key=lambda each: self._rank(each, request), default=None)
 
-    def _rank(self, candidate: Candidate, request: PlacementRequest) -> tuple[float, float]:
-        """Rank a worker for a new replica: the fastest first, and then the least busy."""
+    def _rank(self, candidate: Candidate, request: PlacementRequest) -> tuple[float, bool, float]:
+        """Rank a worker for a new replica: the fastest first, then one where it sleeps, and then the least busy."""
         step_s = self._prospects.speeds_on(candidate, request.model).step_s if self._prospects.has_work(request) else 0.0
-        return step_s, self._eviction.utilization(candidate)
+        is_start = self._eviction.estimates.loads.tier(candidate, request.model) is not StorageTier.ASLEEP
+        return step_s, is_start, self._eviction.utilization(candidate)
 
     def _may_replace(self, candidate: Candidate, model: str, rate: float, replicas: int) -> bool:
         """Return whether the model has enough traffic to justify evicting unneeded replicas of other models from this worker."""

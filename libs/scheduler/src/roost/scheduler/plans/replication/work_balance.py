@@ -65,7 +65,8 @@ class WorkBalance:
         model, fleet = request.model, self._fleet
         if not fleet.can_add_replica(model):
             return None
-        others = [each for each in fleet.loaders(model) if is_stable(each) and each.node_id not in request.excluded]
+        workers = [each.host for each in fleet.loaders(model) if is_stable(each) and each.node_id not in request.excluded]
+        others = [each for worker in workers for each in fleet.loaders_on(worker, model)]
         self._places.clear()
         losses: dict[Replica, float] = {}
         own_load = load_of(model, fleet, self._estimates, now)

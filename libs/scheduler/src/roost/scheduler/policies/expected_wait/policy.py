@@ -109,7 +109,8 @@ class ExpectedWait(Policy):
         has_replica = self._fleet.replica_count(model) > 0 or best.worker.has_or_loads(model)
         if has_replica or queue.backlog or not queue.can_send_commands:
             return None
-        if self._costs.prospects.prompt_tokens(request) >= self._fleet.contexts.of(model).longest:
+        is_one_prompt = bool(request.prefix or request.prompt_tokens)  # each text of an embedding has a context of its own
+        if is_one_prompt and self._costs.prospects.prompt_tokens(request) >= self._fleet.contexts.of(model).longest:
             return None
         if not (is_deferred or best.cost.memory_s > lookahead_s or claims.would_evict_model_in_use(best.worker, model)):
             return None

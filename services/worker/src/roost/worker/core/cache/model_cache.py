@@ -80,7 +80,7 @@ class ModelCache:
         pools: tuple[MemoryPool, ...] = (),
         max_sleepers: int = 0,
         saved_s: Callable[[Residency], float] = lambda _: 1.0,
-        busy_s: BusySeconds = lambda _residency, _now: math.inf,
+        busy_s: BusySeconds = lambda *_, **__: math.inf,
         port_of: Callable[[Replica], int] = lambda _: 0,
         aging_s: float = 10.0,
         protect_s: float = PROTECT_S,

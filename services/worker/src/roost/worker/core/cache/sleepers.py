@@ -10,7 +10,7 @@ A sleeper's worth is the start time that it is expected to save, for each byte o
 
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.memory.pools import Holding
@@ -26,7 +26,11 @@ MIN_SAVED_S: Final = 0.001
 MIN_UNPARKED: Final = 2  # on each GPU, if they fit
 UNPARKED_SHARE: Final = 0.125  # of a GPU may hold further sleepers' residues
 
-type BusySeconds = Callable[[Residency, float], float]
+
+class BusySeconds(Protocol):
+    """See `TimeEstimates.busy_s`."""
+
+    def __call__(self, residency: Residency, now: float, *, shares_turn: bool) -> float: ...
 
 
 class Sleepers:
@@ -71,12 +75,14 @@ class Sleepers:
     ) -> list[Residency] | None:
         """Return the `awake` servers whose sleep makes room, if waiting for their requests costs less than the servers `stopped`.
 
-        The list is empty while one of them is still starting, since nothing else loads on its GPU until then. Otherwise return None.
+        The list is empty while one of them is still loading. Otherwise return None.
         """
         loss_s = sum([min(1.0, RETURN_S * _use_rate(each, now)) * self._saved_s(each) for each in stopped if each.asleep is not None])
         loading = [each for each in self._table.resident.values() if each.stage is Stage.LOADING and each not in awake]
         offered = [each for each in (*awake, *loading) if each.asleep is not None or each in loading]
-        cheap = [each for each in offered if not each.is_fixed and self._busy_s(each, now) < loss_s]
+        own_cards = {0} if len(self._budget.pools) == 2 else set(() if wanted.footprint is None else wanted.footprint.cards)
+        movable = [each for each in offered if not each.is_fixed]
+        cheap = [each for each in movable if self._busy_s(each, now, shares_turn=not own_cards.isdisjoint(each.cards)) < loss_s]
         victims = self._budget.victims_that_sleep(wanted, closing, cheap)
         return [] if victims and any(each in loading for each in victims) else victims
 
