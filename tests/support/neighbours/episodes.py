@@ -143,8 +143,17 @@ async def overlong_prompt_before_load(world):
 
 
 def holds_where_it_runs(world, model, tokens):
-    """A response's limit is no reason to leave a worker, so the response ends at the longest context there."""
-    return all(any(model.fits(card, tokens) for card in world.cards if card.worker == server.cards[0].worker) for server in model.running)
+    """A response's limit is no reason to leave a worker, so the response ends at the longest context there.
+
+    A server with a stated size or fraction never starts again for a longer context, so only its own card counts.
+    """
+
+    def cards_for(server):
+        if model.size_bytes or model.fraction:
+            return server.cards[:1]
+        return [card for card in world.cards if card.worker == server.cards[0].worker]
+
+    return all(any(model.fits(card, tokens) for card in cards_for(server)) for server in model.running)
 
 
 async def long_response(world):

@@ -23,7 +23,7 @@ from roost.worker.engines.server_flags import has_flag, stated_fraction
 from roost.worker.engines.sizes import SizesExceedLimits
 from roost.worker.gpu.devices import setup_on
 from roost.worker.gpu.monitor import GpuMonitor, ModelGpuUsage
-from roost.worker.gpu.shares import with_share
+from roost.worker.gpu.shares import VLLM_DEFAULT_FRACTION, with_share
 from roost.worker.recipes.gpu_placement import NO_FILE_YET, after_measurement, after_out_of_memory, after_start
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.model_recipes import ModelRecipes
@@ -105,7 +105,9 @@ class GpuLoads:
         totals = [self._monitor.reader.cards[gpu].total_bytes for gpu in held.cards]
         if spec.preset != "vllm" or len(set(totals)) == 1:
             return None
-        needed = [round(setup.fraction * total) + self._space.context_bytes for total in totals]
+        fraction = VLLM_DEFAULT_FRACTION if setup.is_uncapped else setup.fraction
+        outside_bytes = self._space.context_bytes + self._space.beside_fraction(len(totals))
+        needed = [round(fraction * total) + outside_bytes for total in totals]
         free = zip(needed, self._monitor.free_bytes(held.cards), totals, strict=True)
         if not any(size_bytes > free_bytes for size_bytes, free_bytes, total in free if total > min(totals)):
             return None
