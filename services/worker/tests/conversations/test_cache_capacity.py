@@ -66,7 +66,8 @@ async def test_a_server_that_is_too_busy_for_its_metrics_is_not_taken_to_have_no
     monkeypatch.setattr(server_loads, "POLL_S", 0.001)
     learned = asyncio.get_running_loop().create_future()
     conversations = SimpleNamespace(set_capacity=lambda _, tokens: learned.set_result(tokens))
-    loads = server_loads.ServerLoads(SimpleNamespace(conversations=conversations, slots=SimpleNamespace(running=lambda _: 0)), None, float)
+    core = SimpleNamespace(conversations=conversations, slots=SimpleNamespace(running=lambda _: 0))
+    loads = server_loads.ServerLoads(core, SimpleNamespace(limit_context=lambda *_: None), float)
     async with RawTestServer(respond) as server, HttpClient() as client:
         residency = SimpleNamespace(replica=Replica("m"), model="m", has_paged_cache=False)
         following = asyncio.create_task(loads.follow(SimpleNamespace(cache_tokens=cache_tokens), residency))

@@ -60,8 +60,8 @@ def parse_change(text: str, history: History) -> ClusterChange:
     change = ClusterChange(text)
     for part in re.split(r",(?![0-9])", text):
         change = _with_part(change, part, history)
-    if change.sleeps and not _has_gpus(history):
-        raise InvalidField("try", "sleep frees a model's GPU memory, but no worker has a GPU")
+    if (change.sleeps or change.disk_bytes_per_s) and not _has_gpus(history):
+        raise InvalidField("try", "sleep and disk are about models that leave a GPU, but no worker has one")
     if change.ram_bytes and not _has_gpus(history):
         raise InvalidField("try", "ram is that of a machine with GPUs, but no worker has one; use memory=SIZE")
     if change.disk_bytes_per_s and not (change.sleeps or _has_sleep(history)):

@@ -13,7 +13,7 @@ import psutil
 from roost.cluster.catalogue import LiveCatalogue, ModelSpec
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import Holding
-from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI, engine_kind
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI, GpuSetup, engine_kind
 from roost.infra.process.cpu_limit import model_threads
 from roost.infra.telemetry.logs import get_logger
 from roost.infra.weights_ledger import WeightsLedger
@@ -206,7 +206,7 @@ class WorkerModels:
             driver, store, self.file_server, recipes, history, self._peer_copier(settings, cluster), hub_cache=hub_cache, changes=changes
         )
         self._load_times = SavedLoadTimes(driver, recipes, self._fetcher.cached_bytes, models_dir, (pool.device for pool in pools[1:]))
-        gpus = None if monitor is None or machine.gpus is None else GpuLoads(monitor, recipes, machine.gpus, logs)
+        gpus = self._gpu_loads = None if monitor is None or machine.gpus is None else GpuLoads(monitor, recipes, machine.gpus, logs)
         reports = LoadReports(history, metrics, logs, self._load_times.loaded)
         reader = WeightsReader(catalogue, store, hub_cache, models_dir, os.environ)
         weights = self._weights_guard(cluster, reader, changes)
@@ -330,6 +330,7 @@ class WorkerModels:
             on_memory=self._measured,
             on_download=lambda spec, seconds: self.runtime.host.timeouts.discount_download(spec.as_replica, seconds),
             on_idle_start=lambda spec, seconds: self.runtime.host.timeouts.set_idle_start(spec.as_replica, seconds),
+            retry_fraction=self._retry_fraction,
             allowed_bytes=lambda spec: (self._recipes.running.get(spec.as_replica) or self._recipes[spec.name]).allowed_bytes,
             weights_bytes=lambda spec: self._load_times.weights_bytes(spec),  # noqa: PLW0108 - it is built from the engines
             weight_files=lambda spec: self._fetcher.weight_files(spec),  # noqa: PLW0108 - likewise
@@ -399,6 +400,9 @@ class WorkerModels:
         self._recipes.refresh(spec.as_replica)
         if (size_bytes := self._recipes[spec.name].spec.memory_bytes) != before:
             log.info("model_measured", model=spec.name, size_bytes=size_bytes)
+
+    async def _retry_fraction(self, spec: ModelSpec) -> float:
+        return (spec.gpu_setup or GpuSetup()).fraction if self._gpu_loads is None else await self._gpu_loads.retry_fraction(spec)
 
     def _set_server_context(self, spec: ModelSpec, tokens: int) -> None:
         if (residency := self._driver.core.cache.get(spec.as_replica)) is not None:

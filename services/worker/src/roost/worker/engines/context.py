@@ -2,7 +2,7 @@
 
 import math
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
@@ -65,6 +65,7 @@ class EngineContext:
     - `on_context`, `on_memory`: report a model's context length and memory use, once its server shows them.
     - `on_download`: reports seconds that are not part of a starting server's load time, such as those of a download.
     - `on_idle_start`: reports for how many seconds a starting server has shown no sign of work.
+    - `retry_fraction`: returns the `{gpu_fraction}` for another attempt of a start, since the free memory may have grown meanwhile.
     - `allowed_bytes`: returns the RAM that a model's server may take: its configured `size`, or else the worker's budget.
     - `weights_bytes`: returns the size of a model's weights on disk, else its configured `size`, else 0.
     - `weight_files`: returns a model's weight files, if they are known. It blocks, and may be called from a thread.
@@ -86,6 +87,7 @@ class EngineContext:
     logs: ModelLogs = field(default_factory=ModelLogs)
     on_context: Callable[[ModelSpec, int], None] = lambda _spec, _tokens: None
     on_memory: Callable[[ModelSpec, MemoryUse], None] = lambda _spec, _use: None
+    retry_fraction: Callable[[ModelSpec], Awaitable[float]] | None = None
     allowed_bytes: Callable[[ModelSpec], int] = lambda spec: spec.size_bytes
     on_download: Callable[[ModelSpec, float], None] = lambda _spec, _seconds: None
     on_idle_start: Callable[[ModelSpec, float], None] = lambda _spec, _seconds: None

@@ -61,6 +61,7 @@ class GpuLoads:
         self._space = space
         self._logs = logs
         self._usages: dict[int, ModelGpuUsage] = {}  # by the key of the model's cache entry
+        self._starts: dict[Replica, tuple[tuple[int, ...], int]] = {}  # each running start's GPUs, and their least free memory
         self._odd_starts: dict[
             str, list[int]
         ] = {}  # by model: the unused part of its limit on each GPU, if its last start seemed disturbed
@@ -98,7 +99,20 @@ class GpuLoads:
         setup = with_share(spec, spec.gpu_setup or GpuSetup(), free_bytes, is_whole=recipe.takes_whole_gpus)
         if not residency.is_retry and (holding := self._needed_at_start(spec, setup, held)) is not None:
             raise WrongMemoryEstimate(holding, is_retry=True)
-        return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
+        self._starts[spec.as_replica] = cards, free_bytes
+        try:
+            return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
+        finally:
+            del self._starts[spec.as_replica]
+
+    async def retry_fraction(self, spec: ModelSpec) -> float:
+        """Return the fraction for another attempt of a start. One of the free memory shrinks if neighbours have left meanwhile."""
+        fraction = (spec.gpu_setup or GpuSetup()).fraction
+        if spec.as_replica not in self._starts or not counts_free_memory(spec):
+            return fraction
+        cards, free_bytes = self._starts[spec.as_replica]
+        await self._monitor.sample()
+        return fraction * free_bytes / max(1, free_bytes, min(self._monitor.free_bytes(cards)) - self._space.context_bytes)
 
     def _needed_at_start(self, spec: ModelSpec, setup: GpuSetup, held: Footprint) -> Holding | None:
         """Return a larger reservation if vLLM would not start on unequal GPUs, or else None. Its fraction must be free on each."""

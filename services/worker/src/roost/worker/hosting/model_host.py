@@ -114,7 +114,7 @@ class ModelHost:
         self._driver = driver
         self._core = driver.core
         self._metrics = reports.metrics
-        self.corrections = ServerCorrections(recipes, reports.logs, driver.core.cache)
+        self.corrections = ServerCorrections(recipes, reports.logs, driver.core.cache, driver.catalogue_changed)
         self.server_loads = ServerLoads(driver.core, self.corrections, clock)
         self.stops = ModelStops(driver, recipes, weights, clock)
         self.timeouts = StartTimeouts(driver.core, self._turns, reports.logs, clock, load_timeout_s)

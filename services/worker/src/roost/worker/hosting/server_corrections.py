@@ -1,9 +1,12 @@
 """Pass what a vLLM or SGLang server says about its start on to its recipe."""
 
+from collections.abc import Callable
+
 from roost.cluster.replica import Replica, log_fields
 from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency
+from roost.worker.engines.command.command_line import server_kind
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.model_files.download.hub_models import has_family
 from roost.worker.recipes.model_recipes import ModelRecipes
@@ -15,8 +18,9 @@ log = get_logger()
 class ServerCorrections:
     """Keeps each model's `ServerFindings` up to date."""
 
-    def __init__(self, recipes: ModelRecipes, logs: ModelLogs, cache: ModelCache) -> None:
+    def __init__(self, recipes: ModelRecipes, logs: ModelLogs, cache: ModelCache, on_listing: Callable[[], None]) -> None:
         self._cache = cache
+        self._on_listing = on_listing
         self._failed: set[str] = set()  # the models that may need whole GPUs
         self._recipes = recipes
         self._logs = logs
@@ -76,8 +80,17 @@ class ServerCorrections:
 
     def listed(self, residency: Residency, context_tokens: int) -> None:
         """Record the context that a starting server lists, or 0."""
+        self._contexts[residency.replica] = context_tokens
         if residency.has_paged_cache:
-            residency.stated_tokens = self._contexts[residency.replica] = context_tokens
+            residency.stated_tokens = context_tokens
+
+    def limit_context(self, residency: Residency, cache_tokens: int) -> None:
+        """List no more than the KV cache of a server that cannot grow. SGLang lists the model's context, even if that does not fit."""
+        started = self._recipes.running.get(residency.replica)
+        if cache_tokens >= self._contexts.pop(residency.replica, 0) or started is None or server_kind(started.spec) != "sglang":
+            return
+        if self._recipes.catalogue.set_server_context(started.spec, cache_tokens):
+            self._on_listing()
 
     def stated(self, residency: Residency, cache_tokens: int) -> None:
         """Record the size that a ready server states for its KV cache, or 0."""

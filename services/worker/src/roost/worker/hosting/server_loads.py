@@ -36,6 +36,8 @@ class ServerLoads:
             pause_s = min(2 * pause_s, MAX_POLL_S)
         if residency.has_paged_cache:
             self._corrections.stated(residency, tokens)
+        elif tokens:
+            self._corrections.limit_context(residency, tokens)
         if not tokens:  # it has no metrics
             return
         log.info("cache_size_read", **log_fields(replica), server_cache_tokens=tokens)

@@ -104,9 +104,12 @@ class ModelRecipes:
 
     def options_of(self, replica: Replica) -> ModelOptions | None:
         """Return the ways in which a model could start now. Return None if it has no choice, or if its file has gone."""
-        replica = replica if replica in self._wanted else Replica(replica.model)
+        is_new = replica not in self._wanted
+        replica = Replica(replica.model) if is_new else replica
         recipe = self._wanted.get(replica)
         if recipe is None or (recipe.spec.auto_size is None and (recipe.facts.file is None or not self.has_files(replica))):
+            return None
+        if is_new and recipe.spec.auto_size is not None and self.machine.has_spare_cards:  # it takes whole GPUs, unlike the first
             return None
         file = recipe.facts.file if recipe.spec.auto_size is None else None  # None for a vLLM or SGLang server
         facts = with_option(recipe.facts, None, is_on_cpu=False)

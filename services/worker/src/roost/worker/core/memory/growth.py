@@ -244,12 +244,12 @@ class CacheGrowth:
 
     def _start_beside(self, old: Residency, need: CacheNeed, now: float) -> Replica | None:
         """Start a replica if free memory holds what is likely for it. Return it, or None."""
-        options = self._sizer.options_of(old.replica)
+        taken = self._cache.replicas_of(old.model)
+        replica = next(each for number in count(1) if (each := Replica(old.model, number)) not in taken)
+        options = self._sizer.options_of(replica)
         is_changing = old.stage is not Stage.READY or self._cache.has_waiting or old.model in self._replacements
         if options is None or self._is_single(old) or is_changing or self._dispatcher.is_draining:
             return None
-        taken = self._cache.replicas_of(old.model)
-        replica = next(each for number in count(1) if (each := Replica(old.model, number)) not in taken)
         choice = self._sizer.for_start(replica, options, need, now)
         tokens = choice.option.tokens
         if choice.evicts or choice.shrunk or tokens < min(need.likely, options.sizes.most) or tokens <= self._present_tokens(old):

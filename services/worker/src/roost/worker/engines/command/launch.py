@@ -75,6 +75,10 @@ def launch_of(spec: ModelSpec, line: CommandLine, context: EngineContext) -> Lau
     return Launch(program, environment, stop_timeout_s, spec.is_confined, line.stop_command)
 
 
+def fraction_text(fraction: float) -> str:
+    return f"{fraction:.6f}"
+
+
 def placeholder_values(spec: ModelSpec, context: EngineContext, file: Path | None, port: int, key: str) -> dict[str, str]:
     """Return the values to substitute for the placeholders, such as `{port}`, in the server's command line."""
     repository = hub_file(spec.source) if file is None and is_hub_repository(spec.source) else None
@@ -89,8 +93,8 @@ def placeholder_values(spec: ModelSpec, context: EngineContext, file: Path | Non
         "revision": revision_of(spec) if repository else "main",
         "devices": ",".join(setup.devices),
         "gpus": len(setup.devices),
-        "gpu_fraction": f"{setup.fraction:.6f}",
-        "cpu_fraction": f"{cpu_fraction(context.allowed_bytes(spec), visible_ram_bytes()):.6f}",
+        "gpu_fraction": fraction_text(setup.fraction),
+        "cpu_fraction": fraction_text(cpu_fraction(context.allowed_bytes(spec), visible_ram_bytes())),
         "gpu_layers": setup.layers or (ALL_LAYERS if setup.devices else 0),
         "gpu_split": ",".join(map(str, setup.split)),
         "max_adapters": max_adapters(spec),

@@ -18,7 +18,7 @@ from roost.infra.telemetry.logs import get_logger
 from roost.worker.core.timings import SpareUse
 from roost.worker.engines.command.command_line import CommandLine, can_use_plugin, preset_of, sleeps, template_of
 from roost.worker.engines.command.crash_backoff import settings_of
-from roost.worker.engines.command.launch import Launch, launch_of, placeholder_values
+from roost.worker.engines.command.launch import Launch, fraction_text, launch_of, placeholder_values
 from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.speedups import Speedup, SpeedupSuspect, suspect_of, without
 from roost.worker.engines.command.startup import unless_stalled, wait_ready, watch_downloads, watch_work
@@ -143,9 +143,10 @@ class ServerStarter:
         """Start the server. A failed start leaves no process behind. Raises ModelLoadFailed, OSError."""
         spec, speedups = request.spec, self.speedups_for(request.spec)
         blamed: list[tuple[SpeedupSuspect, str]] = []
+        attempted = request
         while True:
             clock = _AttemptClock(partial(self._context.on_download, spec))
-            ready, why = await self._attempt(request, speedups, clock)
+            ready, why = await self._attempt(attempted, speedups, clock)
             if not why:
                 if Speedup.SLEEP in ready.speedups:
                     self._sleep_in_doubt.discard(spec.name)
@@ -161,7 +162,15 @@ class ServerStarter:
             blamed = [*((each, cause) for each, cause in blamed if each.is_named), (suspect, why)]
             speedups = without(ready.speedups, suspect.speedup)
             log.info("server_start_retried", model=spec.name, without=suspect.speedup.value)
+            attempted = await self._with_retry_fraction(request)
             clock.discount(clock.elapsed_s)
+
+    async def _with_retry_fraction(self, request: ServerStartRequest) -> ServerStartRequest:
+        spec, line = request.spec, request.line
+        if spec.gpu_setup is None or self._context.retry_fraction is None:
+            return request
+        old, new = fraction_text(spec.gpu_setup.fraction), fraction_text(await self._context.retry_fraction(spec))
+        return replace(request, line=replace(line, command=tuple(word.replace(old, new) for word in line.command)))
 
     def _suspect(self, spec: ModelSpec, server: ReadyServer) -> SpeedupSuspect | None:
         output = self._context.logs.get(spec.as_replica)
