@@ -18,7 +18,7 @@ RAM_S, DISK_S = WEIGHTS / PHYSICS.ram_bytes_per_s, WEIGHTS / PHYSICS.disk_bytes_
 def run(trace, mode, models, **settings):
     specs = equal_models(models, 4, SIZE)
     storage = Storage(sleep=mode, weights={spec.name: WEIGHTS for spec in specs})
-    common = {"slots": 4, "gpus": 1, "host_bytes": round(0.6 * mode.ram_bytes), "load": START_S, "service": 1.0, "may_queue": True}
+    common = {"slots": 4, "gpus": 1, "load": START_S, "service": 1.0, "may_queue": True}
     return Simulation(**common | settings, models=specs, storage=storage, trace=trace).run()
 
 
@@ -28,6 +28,10 @@ def in_turn(*models, gap_s=100.0):
 
 def starts(done):
     return done.totals["loads"] - done.totals["wakes"]
+
+
+def test_a_start_takes_the_time_of_the_physics_by_default():
+    assert run(in_turn(0), SleepMode(400 * GB), 1, load=None).waits[0] == pytest.approx(PHYSICS.load_s(WEIGHTS), abs=0.1)
 
 
 def test_a_sleeper_wakes_from_the_page_cache_or_else_from_the_disk():

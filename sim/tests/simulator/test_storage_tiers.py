@@ -79,6 +79,8 @@ def test_every_request_is_served_while_a_worker_restarts(plane):
         (Storage(disk_bytes=0), {}),
         (Storage(hub_bytes_per_s=0.0), {}),
         (Storage(sleep=SLEEP), {"gpus": 0, "host_bytes": None}),
+        (Storage(sleep=SLEEP), {"host_bytes": 2 * SLEEP.ram_bytes}),
+        (Storage(sleep=SleepMode(64)), {"host_bytes": None}),
         (Storage(disk_bytes=SIZE), {"warm": True}),
     ],
 )

@@ -90,8 +90,8 @@ def check(**arguments: object) -> None:
             _RULES[name](name, value)
 
 
-def check_storage(storage: Storage, *, can_sleep: bool) -> None:
-    """Raise ValueError if the simulated disk or sleep mode settings are invalid. `can_sleep` says whether workers support sleep mode."""
+def check_storage(storage: Storage, host_bytes: int | None, *, has_gpus: bool) -> None:
+    """Raise ValueError if the simulated disk or sleep mode settings are invalid."""
     check_type("storage", storage, Storage)
     if storage.disk_bytes is not None:
         check_integer("storage.disk_bytes", storage.disk_bytes, least=1)
@@ -99,9 +99,10 @@ def check_storage(storage: Storage, *, can_sleep: bool) -> None:
         check_range(f"storage.{name}", getattr(storage, name), 0.0, is_open=True)
     if storage.sleep is None:
         return
-    if not can_sleep:
-        raise ValueError("storage.sleep needs gpus and host_bytes: a sleeper leaves its GPUs, and its processes take RAM")
-    check_integer("storage.sleep.ram_bytes", storage.sleep.ram_bytes, least=1)
+    if not has_gpus:
+        raise ValueError("storage.sleep needs gpus: a sleeper leaves its GPUs")
+    least_bytes = max(host_bytes or 1, storage.sleep.physics.system_bytes)
+    check_integer("storage.sleep.ram_bytes", storage.sleep.ram_bytes, least=least_bytes)
     for name, number in asdict(storage.sleep.physics).items():
         check_range(f"storage.sleep.physics.{name}", number, 0.0, is_open=name.endswith("per_s"))
 

@@ -73,6 +73,7 @@ class Simulation:
     - `load`: the model load time, or each model's by name; by default computed from its size. `time_scale` multiplies computed times.
     - `gpus`, `gpu_bytes`, `host_bytes`: each worker's GPUs and RAM. A model takes `ModelSpec.gpus` GPUs, or the fewest that hold it.
     - `tiers` makes workers differ in load time and memory. `storage` adds sleep mode, a disk budget and downloads.
+      With sleep, its RAM gives the default `host_bytes`, and its physics the default `load`.
     - `faults`: `kill_coordinator`, `restart_coordinator`, `kill_worker`, `restart_worker` and `partition`, joined with `+`.
     - `failing_loads` makes model loads fail. `sample_s` is the interval between samples of worker utilisation.
 
@@ -160,7 +161,8 @@ class Simulation:
         )
         for tier in tiers:
             check(gpus=tier.gpus)
-        check_storage(storage, can_sleep=bool(host_bytes and (gpus or any(tier.gpus for tier in tiers))))
+        check_storage(storage, host_bytes, has_gpus=bool(gpus or any(tier.gpus for tier in tiers)))
+        host_bytes = host_bytes or storage.host_bytes
         check_arrivals(arrivals, trace)
         servers = checked_servers(server, workers, has_service=service is not None, has_prefixes=isinstance(trace, PrefixTrace))
         slots = slots or (BATCHING_SLOTS if servers else 1)
@@ -191,6 +193,7 @@ class Simulation:
             storage=storage,
         )
         speeds = speeds_of(specs, time_scale)
+        load = storage.start_times(specs, time_scale) if load is None else load
         loads = load if load is None or isinstance(load, Mapping) else as_duration("load", load)
         timing = self._timing_model(loads, speeds, servers, first_token_share)
         self._prefills = timing.prefills if isinstance(timing, BatchingTiming) else None

@@ -3,14 +3,15 @@
 Fetches do not share bandwidth, and a worker that finds no finished copy on a peer downloads the model itself.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from roost.cluster.catalogue import Catalogue
+from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, StorageTier
 from roost.cluster.tracking.stored_models import replicas_in, with_sleepers_evicted
 from roost.cluster.worker_state import CatalogueModel, WorkerState
+from roost.infra.process.memory_limit import MEMORY_SHARE
 from roost.sim.event_queue import EventQueue
 from roost.sim.workers.machine import SleepMode
 from roost.worker.core.cache.residency import Residency, Stage
@@ -37,6 +38,18 @@ class Storage:
     sleep: SleepMode | None = None
     weights: Mapping[str, int] | None = None
     is_hidden: bool = False
+
+    @property
+    def host_bytes(self) -> int | None:
+        """The RAM that a worker takes for models by default, or None without sleep."""
+        return None if self.sleep is None else round(MEMORY_SHARE * self.sleep.ram_bytes)
+
+    def start_times(self, specs: Iterable[ModelSpec], time_scale: float) -> dict[str, float] | None:
+        """Return the seconds of each model's start by the physics of sleep, or None without sleep."""
+        if self.sleep is None:
+            return None
+        weights = self.weights or {}
+        return {spec.name: time_scale * self.sleep.physics.load_s(weights.get(spec.name, spec.size_bytes)) for spec in specs}
 
 
 @dataclass(slots=True)
