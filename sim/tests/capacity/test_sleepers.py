@@ -8,16 +8,17 @@ from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
 from roost.lab.capacity.changes import ClusterChange, parse_change, replay
 from roost.lab.capacity.history import history_of
+from roost.sim import Physics
 from roost.v1.records_pb2 import ModelEvent, RecordedRequest
 
 GB = 10**9
 NAMES = "abcdef"
 
 
-def history(*, has_slept=True, has_gpu=True):
+def history(*, has_slept=True, has_gpu=True, file_bytes=20 * GB):
     """Six models of 20 GB take turns on one GPU, in a machine with 100 GB of RAM."""
     footprint = Footprint(1, 22 * GB, 0) if has_gpu else None
-    models = [CatalogueModel(name, "command", 22 * GB, load_time_s=50.0, footprint=footprint, file_bytes=20 * GB) for name in NAMES]
+    models = [CatalogueModel(name, "command", 22 * GB, load_time_s=50.0, footprint=footprint, file_bytes=file_bytes) for name in NAMES]
     pools = (MemoryPool(HOST, 60 * GB), MemoryPool("gpu0", 24 * GB)) if has_gpu else ()
     worker = WorkerState("w", {}, memory_capacity_bytes=84 * GB, pools=pools)
     snapshots = tuple(ModelSnapshot(each, (), ()) for each in models)
@@ -39,6 +40,11 @@ def test_more_ram_or_a_faster_disk_shortens_the_wakes():
     assert 5 < from_disk_s < 12
     assert median_wait_s(past, "disk=14GB/s") < from_disk_s / 2
     assert median_wait_s(past, "ram=256GB") < 3
+
+
+def test_a_small_models_short_wake_says_nothing_about_the_disk():
+    physics = history(file_bytes=GB).workers[0].storage.sleep.physics
+    assert physics == Physics(ram_bytes_per_s=GB)
 
 
 def test_servers_that_have_not_slept_start_again_unless_sleep_is_tried():

@@ -50,7 +50,7 @@ def _targets(context: PlanContext, leaving: WorkerState, model: str) -> list[Can
     needs_gpu = bool((footprint := leaving.models[model].footprint) and footprint.gpus)
     able = [
         each
-        for each in (fleet.loaders(model) if fleet.can_add_replica(model) else ())
+        for each in (fleet.loaders(model, eviction.fits_without_eviction) if fleet.can_add_replica(model) else ())
         if model not in each.state.failing
         and not (needs_gpu and (not each.state.pools or fleet.lacks_gpu(each.node_id, model)))
         and eviction.fits_without_eviction(each, model)

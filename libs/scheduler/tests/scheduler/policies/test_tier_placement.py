@@ -19,6 +19,7 @@ from roost.scheduler.explain.records import DecisionRecords
 from roost.scheduler.inputs import Reported
 from roost.scheduler.load_targets import LoadRequest, load_targets
 from roost.scheduler.registry import policy_names
+from roost.scheduler.replacements import next_replacements
 
 SIZE, LOAD_S, WAKE_S, SLEEP_S = 10 * GB, 60.0, 2.0, 10.0
 BASES = tuple(CatalogueModel(name, "simulated", SIZE, load_time_s=LOAD_S, download_bytes=SIZE) for name in ("a", "b", "c"))
@@ -266,3 +267,9 @@ def test_a_model_that_was_stopped_beside_sleepers_is_not_priced_as_one():
 def test_plans_wake_a_sleeper_instead_of_starting_beside_it():
     fleet = cluster(gpu_worker("w", 2, asleep=[("a", 0)])).placer.fleet
     assert fleet.loaders("a") == [fleet.get("w")]
+
+
+def test_a_drain_finds_the_free_gpu_beside_a_sleeper_whose_own_is_taken():
+    leaving = gpu_worker("old", 1, on_gpu("a", 0))
+    decider = cluster(leaving, gpu_worker("w", 2, on_gpu("b", 0), asleep=[("a", 0)]))
+    assert [each.model for each in next_replacements(decider.placer.plan_context, leaving, {"a": 1}, ())] == ["a"]

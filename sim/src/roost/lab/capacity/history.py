@@ -29,6 +29,7 @@ MIN_REQUESTS: Final = 50  # with fewer, a p95 rests on 2 requests
 MAX_GAP_S: Final = 900.0  # a longer pause is shortened, which saves simulating idle nights
 QUEUE_CAPACITY: Final = 256  # a worker's default, which it does not report
 MIN_RAM_BYTES_PER_S: Final = 6e9  # a slower wake is taken to be from the disk
+MIN_DISK_WAKE_S: Final = 1.5  # a shorter one is not, since fixed costs slow a small model's wake
 # The outcomes that more capacity could have prevented.
 REJECTED: Final = frozenset({"no_capacity", "no_workers", "no_worker_took_it", "deadline_impossible", "timed_out"})
 
@@ -194,10 +195,16 @@ def _storage(worker: WorkerState, events: Sequence[ModelEvent], weights: Mapping
     if not (worker.pools and (wakes or replicas_in(worker, StorageTier.ASLEEP))):
         return Storage()
     mode = default_sleep(worker.pools)
-    speeds = [weights[each.model] / each.seconds for each in wakes if each.seconds and each.model in weights]
-    from_ram = [each for each in speeds if each >= MIN_RAM_BYTES_PER_S] or [mode.physics.ram_bytes_per_s]
-    from_disk = [each for each in speeds if each < MIN_RAM_BYTES_PER_S] or [mode.physics.disk_bytes_per_s]
-    physics = replace(mode.physics, ram_bytes_per_s=statistics.median(from_ram), disk_bytes_per_s=statistics.median(from_disk))
+    from_ram, from_disk = list[float](), list[float]()
+    for wake in wakes:
+        if wake.seconds and wake.model in weights:
+            speed = weights[wake.model] / wake.seconds
+            (from_disk if speed < MIN_RAM_BYTES_PER_S and wake.seconds >= MIN_DISK_WAKE_S else from_ram).append(speed)
+    physics = replace(
+        mode.physics,
+        ram_bytes_per_s=statistics.median(from_ram or [mode.physics.ram_bytes_per_s]),
+        disk_bytes_per_s=statistics.median(from_disk or [mode.physics.disk_bytes_per_s]),
+    )
     return Storage(sleep=replace(mode, physics=physics), weights=weights)
 
 

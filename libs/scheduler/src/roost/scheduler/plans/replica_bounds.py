@@ -51,7 +51,7 @@ class EnforceReplicaBounds(Plan):
         """Return the load that evicts least, or None if every worker would have to wait for memory or break another minimum."""
         fleet, eviction = self._context.fleet, self._context.eviction
         options = []
-        for candidate in fleet.loaders(model):
+        for candidate in fleet.loaders(model, eviction.fits_without_eviction):
             forecast = eviction.forecast_for(candidate, model)
             victims = self._victims(candidate, model)
             if victims is not None and forecast.memory_s <= 0:

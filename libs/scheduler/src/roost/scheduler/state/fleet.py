@@ -129,10 +129,10 @@ class Fleet:
         found = [] if is_failing else vacancies_on(worker, model)
         return found or ((worker,) if is_first else ())
 
-    def loaders(self, model: str) -> list[Candidate]:
-        """Return the result of `loader_on` for each worker that can load the model, or another replica of it."""
-        found = [self.loader_on(each, model) for group in self.groups_for(model) for each in group.members]
-        return [each for each in found if each is not None]
+    def loaders(self, model: str, fits: Callable[[Candidate, str], bool] | None = None) -> list[Candidate]:
+        """Return one of `loaders_on` for each worker that can load the model: the first that `fits`, or else the first."""
+        found = [self.loaders_on(each, model) for group in self.groups_for(model) for each in group.members]
+        return [next((way for way in ways if fits is None or fits(way, model)), ways[0]) for ways in found if ways]
 
     def candidates(self) -> Iterable[Candidate]:
         """Return all workers that can take new requests, in the order in which they joined."""
