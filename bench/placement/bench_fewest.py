@@ -192,7 +192,8 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3, help="how many")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--keep", type=Path, help="file in which runs are kept, so that a search can go on")
-    parser.add_argument("--plot", type=Path, help="picture to write, for which the first seed also gets 99%%")
+    parser.add_argument("--plot", type=Path, help="picture to write")
+    parser.add_argument("--strict", action="store_true", help="also find the GPUs for 99%% on the first seed")
     options = parser.parse_args()
     seeds = range(options.seed, options.seed + options.seeds)
     with ProcessPoolExecutor(options.jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
@@ -202,7 +203,7 @@ def main() -> None:
             return
         cases = list(product(options.traffic, seeds))
         machines = Machines(options.per_machine, round(options.ram * GB), replace(MEASURED, disk_bytes_per_s=options.disk * GB))
-        setup = Setup(options.traces, options.systems, machines, options.ttft, options.seed if options.plot else None, options.keep)
+        setup = Setup(options.traces, options.systems, machines, options.ttft, options.seed if options.strict else None, options.keep)
         means = summarize(options.systems, cases, list(pool.map(partial(compare, setup), cases)))
     if options.plot:
         draw(means, options.plot)

@@ -15,7 +15,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH
 from tiny_gguf import write_tiny_gguf
 
-from roost.infra.process.memory_limit import MEMORY_SHARE
+from roost.cluster.sizes import MEMORY_SHARE
 from tests.containers.stack import SIDECARS, STACK_DEADLINE_S, WORKERS, WORKSPACE, Stack, eventually, run, succeed
 from tests.containers.stack_client import (
     DASHBOARDS,

@@ -16,9 +16,10 @@ TITLES: Final = {
     "chutes": "Chutes: 40, of all rates",
 }
 NOTE: Final = (
-    "Bar: GPUs for 95% good requests, mean of 3 seeds. Dot: for 99%, on one seed; without one, no number is enough. "
+    "Bar: GPUs for 95% good requests, mean of 3 seeds. "
     "In brackets: the mean model's good requests, in which rare models count as much as busy ones."
 )
+STRICT_NOTE: Final = " Dot: GPUs for 99%, on one seed, if any number is enough."
 
 Result = tuple[float | None, float | None, float]  # the GPUs for each objective, and the mean model's percentage
 
@@ -42,5 +43,6 @@ def draw(results: Mapping[str, Mapping[str, Result]], path: Path) -> None:
         axes.spines[["top", "right", "bottom"]].set_visible(False)
     panels[0].invert_yaxis()
     figure.suptitle("Fewest GPUs (simulated)", x=0.01, ha="left", fontweight="bold")
-    figure.supxlabel(NOTE, fontsize=8)
+    has_dots = any(each[1] for systems in results.values() for each in systems.values())
+    figure.supxlabel(NOTE + STRICT_NOTE if has_dots else NOTE, fontsize=8)
     figure.savefig(path, dpi=110, metadata={"Software": None})

@@ -8,7 +8,7 @@ from gpus.machines import Machines
 from gpus.traffic import SLOTS, Model, Score, Traffic, score
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
-from roost.infra.process.memory_limit import MEMORY_SHARE
+from roost.cluster.sizes import MEMORY_SHARE
 from roost.scheduler.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim import Reports, Simulation
 from roost.sim.workers.physics import MEASURED

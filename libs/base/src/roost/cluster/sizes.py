@@ -7,8 +7,9 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.quantities import DIGITS, decimal_of
 from roost.cluster.size_text import format_size
 
-__all__ = ["MAX_SIZE_BYTES", "format_size", "missing_unit", "parse_size"]
+__all__ = ["MAX_SIZE_BYTES", "MEMORY_SHARE", "format_size", "missing_unit", "parse_size"]
 
+MEMORY_SHARE: Final = 0.6  # of a machine's RAM, for models; the rest is for Roost, requests in flight and other processes
 MAX_SIZE_BYTES: Final = 2**63 - 1  # fits a signed 64-bit integer in every client language
 MIN_PLAIN_BYTES: Final = 1_000_000  # a smaller number without a unit was probably meant as MB or GB
 

@@ -12,8 +12,7 @@ from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.quantities import parse_count, parse_number
 from roost.cluster.setting_names import setting_name
-from roost.cluster.sizes import format_size, missing_unit, parse_size
-from roost.infra.process.memory_limit import MEMORY_SHARE
+from roost.cluster.sizes import MEMORY_SHARE, format_size, missing_unit, parse_size
 from roost.lab.capacity.history import History, Outcome, default_sleep
 from roost.scheduler.registry import DEFAULT_POLICY, policy_names
 from roost.sim.load.clients import Delays

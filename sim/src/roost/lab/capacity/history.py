@@ -13,9 +13,9 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, GGUF_ENGINES, SIMULATED, ModelSpec
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.sizes import MEMORY_SHARE
 from roost.cluster.tracking.stored_models import replicas_in
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
-from roost.infra.process.memory_limit import MEMORY_SHARE
 from roost.lab.capacity.batches import batch_delays, server_of, turns_of
 from roost.sim.batching.server import BatchingServer
 from roost.sim.workers.machine import SleepMode

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, StorageTier
+from roost.cluster.sizes import MEMORY_SHARE
 from roost.cluster.tracking.stored_models import replicas_in, with_sleepers_evicted
 from roost.cluster.worker_state import CatalogueModel, WorkerState
-from roost.infra.process.memory_limit import MEMORY_SHARE
 from roost.sim.event_queue import EventQueue
 from roost.sim.workers.machine import SleepMode
 from roost.worker.core.cache.residency import Residency, Stage

@@ -5,9 +5,9 @@ import re
 from pathlib import Path
 from typing import Final
 
+from roost.cluster.sizes import MEMORY_SHARE
 from roost.infra.process.cgroups import cgroup_folders, read_text
 
-MEMORY_SHARE: Final = 0.6  # for models; the rest is for this process, requests in flight and other processes
 SHARED_MEMORY: Final = "shared"  # as a memory setting: the workers of this machine share one budget
 MACHINE_RESERVE_BYTES: Final = 2_000_000_000  # the Compose cluster's other processes take about 1 GB, and Docker's own half as much
 MACHINE_RESERVE_SHARE: Final = 0.1

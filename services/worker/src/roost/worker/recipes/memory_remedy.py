@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, ModelSpec
-from roost.cluster.sizes import format_size
+from roost.cluster.sizes import MEMORY_SHARE, format_size
 from roost.infra.process.deployment import Deployment
-from roost.infra.process.memory_limit import MEMORY_SHARE, usable_bytes, usable_of_limit
+from roost.infra.process.memory_limit import usable_bytes, usable_of_limit
 
 HEADROOM: Final = 1.1  # a budget that only just holds the model leaves it the shortest context
 _IN_ENV: Final = "in .env and repeat your `docker compose up` command"
