@@ -126,6 +126,20 @@ def test_a_load_blocked_on_memory_is_rerouted_with_all_its_requests(ready_in_s: 
     assert summarize(sidecar.own_load(queued=2, ready_in_s=ready_in_s, has_memory=False)) == going
 
 
+def test_a_request_leaves_its_load_only_for_a_holder_that_was_heard_from_since() -> None:
+    sidecar = Sidecar()
+    sidecar.other(0, "a")  # and then it dies, which only the coordinator knows yet
+    assert sidecar.own_load(queued=1, ready_in_s=30.0, has_memory=True) == []
+    assert summarize(sidecar.other(0, "a")) == [(OWN, "a", 1)]
+
+
+def test_a_request_leaves_its_load_for_a_quiet_holder_that_nobody_reports_dead() -> None:
+    sidecar = Sidecar()
+    sidecar.other(0, "a")
+    moved = [sidecar.own_load(queued=1, ready_in_s=30.0, has_memory=True) for _ in range(20)]
+    assert (any(moved[:10]), summarize(moved[-1])) == (False, [(OWN, "a", 1)])
+
+
 def test_the_worker_with_the_longest_queue_gets_a_single_free_slot_first() -> None:
     sidecar = Sidecar()
     sidecar.third(a=5)

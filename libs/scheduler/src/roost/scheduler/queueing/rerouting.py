@@ -26,6 +26,7 @@ from roost.scheduler.state.failures import exclude_skipped
 from roost.scheduler.state.fleet import Fleet
 
 MAX_MODELS_CHECKED = 2  # models with the longest queues; each costs as much as a decision
+HOLDER_DOUBT_S = 1.5  # for gossip to show that a worker has died, which a coordinator or its own clients know at once
 POLL_INTERVAL_S = 0.05  # one report interval; in a large cluster, updates arrive continuously
 
 
@@ -54,6 +55,7 @@ class Rerouter:
         self._next_poll_at = -math.inf
         self._acted_on: WorkerState | None = None
         self._tried: dict[Replica, int] = {}  # each replica's queued requests when it was last proposed
+        self._loads_seen_at: dict[Replica, float] = {}  # since when requests have waited for each load in progress
 
     @property
     def has_queued_requests(self) -> bool:
@@ -64,12 +66,17 @@ class Rerouter:
     def poll(self, now: float) -> RerouteEffect | None:
         """Find the model whose requests gain most by leaving the local worker's queue. Return a command to re-route them, or None."""
         own = self._placer.fleet.get(self._local_worker)
-        if now < self._next_poll_at or own is None or not own.state.queue_depth or own.state is self._acted_on:
+        if own is None or not own.state.queue_depth:
+            self._loads_seen_at.clear()
+            return None
+        if now < self._next_poll_at or own.state is self._acted_on:
             return None
         self._next_poll_at = now + POLL_INTERVAL_S
         self._placer.advance(now)
         waiting = sorted((each for each in own.statuses if each.queued), key=lambda each: (-each.queued, each.replica))
         queued = {each.replica: each.queued for each in waiting}
+        loading = [each.replica for each in waiting if each.size_bytes and not each.is_ready]
+        self._loads_seen_at = {replica: self._loads_seen_at.get(replica, now) for replica in loading}
         found = [self._gain(own, each, now) for each in waiting[:MAX_MODELS_CHECKED]]
         if without_memory := [each for each in waiting if not (each.is_ready or each.size_bytes or each.name in own.fetching)]:
             found.append(self._gain_of_load(own, max(without_memory, key=lambda each: each.ready_in_s), now))
@@ -103,6 +110,14 @@ class Rerouter:
             claims = self._placer.plan_context.costs.claims
             is_worth_a_load = gained_s > 0 and is_for_slot and not claims.evicts_better_claim(other, PlacementRequest("", model))
             return _Gain(gained_s, status.replica, 1, other.node_id) if is_worth_a_load else None
+        return self._gain_at_holder(own, status, choice, local_s, now)
+
+    def _gain_at_holder(self, own: Candidate, status: ModelStatus, choice: Choice, local_s: float, now: float) -> _Gain | None:
+        """Propose re-routing requests that would wait `local_s` here to the chosen worker, which has their model loaded."""
+        other, model = choice.candidate, status.name
+        # A load here may be the replacement of that worker. A request cannot return, so its next scheduler would start a second load.
+        if now - self._loads_seen_at.get(status.replica, -math.inf) < min(HOLDER_DOUBT_S, other.entry.age_s(now)):
+            return None
         free, ahead = other.free_slots_for(model), self._longer_queues(own, other, model)
         unpriced_s = 0.0 if free > 0 else math.inf
         remote_s = unpriced_s if choice.cost is None else choice.cost.start_s
