@@ -26,9 +26,7 @@ def _show_version(is_requested: bool) -> None:
 
 
 def _root(
-    version: Annotated[
-        bool, typer.Option("--version", metavar="", callback=_show_version, is_eager=True, help="Show the version and exit.")
-    ] = False,
+    version: Annotated[bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")] = False,
 ) -> None:
     """Roost routes each inference request to a worker that already has the model loaded."""
 

@@ -18,6 +18,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MAX_GPUS, Holding
 from roost.cluster.names import printable
+from roost.cluster.plurals import count_text
 from roost.scheduler.registry import DEFAULT_POLICY, policy_names
 from roost.sim.batching.server import BATCHING_SLOTS, BatchingServer
 from roost.sim.checks import PLANES
@@ -350,10 +351,12 @@ def _print(run: Run, cpu_s: float, *, is_json: bool, skew: Skew | None) -> None:
         print(json.dumps(_without_nan(report)))
         return
     console = console_for_stdout()
-    console.print(f"{summary.plane}, {summary.policy}, {len(run.ledger.workers)} workers, seed {summary.seed}")
+    console.print(f"{summary.plane}, {summary.policy}, {count_text(len(run.ledger.workers), 'worker')}, seed {summary.seed}")
     console.print(_table(run, summary))
     if skew is not None:
-        console.print(f"Trace: {skew.models} models, the most popular has {skew.top_share:.0%}, CV of their shares {skew.cv:.2f}.")
+        console.print(
+            f"Trace: {count_text(skew.models, 'model')}, the most popular has {skew.top_share:.0%}, CV of their shares {skew.cv:.2f}."
+        )
     for at_s, what in run.events[:20]:
         console.print(f"{at_s:8.2f} s  {what}")
     if len(run.events) > 20:

@@ -47,6 +47,8 @@ def _adapt(command: TyperCommand | TyperGroup) -> None:
     for parameter in command.params:
         if isinstance(parameter, TyperOption | TyperArgument) and (parse := _parser_of(parameter)):
             _parse_first(parameter, parse)
+        elif isinstance(parameter, TyperOption) and parameter.type_descriptor.annotation is bool:
+            parameter.metavar = ""  # instead of "<bool>", since a flag takes no value
     for inner in command.commands.values() if isinstance(command, TyperGroup) else ():
         if isinstance(inner, TyperCommand | TyperGroup):
             _adapt(inner)

@@ -12,6 +12,7 @@ from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
 from roost.cluster.models.preset_args import argument_warnings
 from roost.cluster.models.replicas import labelled
+from roost.cluster.plurals import count_text
 from roost.cluster.problems import is_overdue
 from roost.cluster.reach import REMEDY, UNREACHABLE, is_called_directly, status_of
 from roost.cluster.readiness import BLOCKED, blocked_remedy
@@ -89,7 +90,7 @@ def _check_worker(worker: WorkerSnapshot, wall_s: float) -> Iterator[Finding]:
         )
     if state.queue_depth > MAX_QUEUED_PER_SLOT * state.slots:
         fix = "add workers, or replicas of the busiest models: `roost load MODEL --replicas N`"
-        yield warning(f"{state.queue_depth} requests are queued on {name}, which has {state.slots} slots", fix)
+        yield warning(f"{name} has {count_text(state.queue_depth, 'queued request')} for {count_text(state.slots, 'slot')}", fix)
     yield from _check_replicas(state)
 
 

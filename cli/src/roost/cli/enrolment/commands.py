@@ -58,8 +58,8 @@ _WITH_WORKER_FLAGS: Final = {"ignore_unknown_options": True}
 NodeId = Annotated[
     str | None, typer.Option("--node-id", metavar="NAME", help="This machine's name. Default: its host name.", show_default=False)
 ]
-NoStart = Annotated[bool, typer.Option("--no-start", metavar="", help="Save the certificates and settings, then exit.")]
-PrintUnit = Annotated[bool, typer.Option("--print-unit", metavar="", help="Print a systemd unit for this user and folder, then exit.")]
+NoStart = Annotated[bool, typer.Option("--no-start", help="Save the certificates and settings, then exit.")]
+PrintUnit = Annotated[bool, typer.Option("--print-unit", help="Print a systemd unit for this user and folder, then exit.")]
 
 
 def register(app: typer.Typer) -> None:
@@ -92,13 +92,12 @@ def init(
     ] = None,
     folder: ClusterDir = CLUSTER_DIR,
     worker: Annotated[
-        bool | None, typer.Option("--worker/--no-worker", metavar="", help="Run a worker on this machine too.", show_default=False)
+        bool | None, typer.Option("--worker/--no-worker", help="Run a worker on this machine too.", show_default=False)
     ] = None,
     sidecars: Annotated[
         bool | None,
         typer.Option(
             "--sidecars/--no-sidecars",
-            metavar="",
             help="Run a gossip sidecar on every machine, so that scheduling continues while the coordinator is down.",
             show_default=False,
         ),

@@ -27,6 +27,7 @@ from roost.cli.runner import Json, handle_signals, print_json, print_stderr
 from roost.cli.subcommands.generate import stream_text
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState
+from roost.cluster.plurals import count_text
 from roost.flow.schedulers import DEFAULT_TARGET
 from roost.infra.auth.sign_in import needs_sign_in, sign_in_link
 from roost.infra.files import FOLDER, PRIVATE_FOLDER, make_folder
@@ -149,7 +150,7 @@ class ClusterLifecycle:
     @property
     def _schedulers_text(self) -> str:
         workers, mode = self._cluster.workers, self._cluster.mode
-        sidecars = "1 sidecar" if workers == 1 else f"{workers} sidecars"
+        sidecars = count_text(workers, "sidecar")
         coordinators = f"{self._cluster.coordinators} coordinators" if self._cluster.has_etcd else "a coordinator"
         if not mode.has_coordinator:
             return sidecars
@@ -211,7 +212,7 @@ class ClusterLifecycle:
 
     async def _start(self, processes: Processes, client: TextClient) -> None:
         workers = self._cluster.workers
-        self._print_line(f"Starting {self._schedulers_text} and {workers} worker{'' if workers == 1 else 's'}; logs in {processes.log_dir}")
+        self._print_line(f"Starting {self._schedulers_text} and {count_text(workers, 'worker')}; logs in {processes.log_dir}")
         await start(processes, self._specs, self._cluster.host)
         with self._console.status(f"0 of {workers} workers have registered") as status:
             state = self._run_summary.state = await wait_registered(

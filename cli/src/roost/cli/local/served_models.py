@@ -17,6 +17,7 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import RoostError
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.toml_entries import read_model
+from roost.cluster.plurals import count_text
 from roost.infra.files import replace_file
 from roost.infra.model_folder import find_models
 from roost.infra.model_stores.places import usual_stores
@@ -83,5 +84,5 @@ def discover(environment: Mapping[str, str]) -> list[Path]:
             found = find_models(folder)
             if found.specs or found.skipped:
                 count = sum(1 + len(spec.variants) for spec in found.specs)
-                print_stderr(f"Found {count} model{'' if count == 1 else 's'} of {owner} in {folder}")
+                print_stderr(f"Found {count_text(count, 'model')} of {owner} in {folder}")
     return list(owners)

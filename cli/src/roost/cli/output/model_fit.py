@@ -5,6 +5,7 @@ from typing import Any
 
 from roost.cli.output.tables import size_text
 from roost.cluster.gpu_status import ON_CPU, ON_GPU, remedy_for
+from roost.cluster.plurals import count_text
 from roost.infra.catalogue_file import truncate_names
 from roost.v1.admin_pb2 import DeviceMemory, ModelFit
 
@@ -38,8 +39,8 @@ def _shape(fit: ModelFit) -> str:
         state = "asleep; it wakes with"
     elif fit.replicas > 1:
         state = f"{fit.replicas} replicas, the first with"
-    slots = f"{fit.slots} {'slot' if fit.slots == 1 else 'slots'}"
-    tokens = f"{fit.context_tokens:,} {'token' if fit.context_tokens == 1 else 'tokens'}"
+    slots = count_text(fit.slots, "slot")
+    tokens = count_text(fit.context_tokens, "token")
     context = f" and {tokens} of context" if fit.context_tokens else ""
     if fit.cache_tokens > fit.context_tokens:
         context += f" each, in a shared KV cache of {fit.cache_tokens:,} tokens"

@@ -17,6 +17,7 @@ from roost.cluster.models.replicas import labelled
 from roost.cluster.models.tier_use import PLACE_LABELS, TierUse, fetched_share, sleepers_by_place, wake_text
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.names import printable
+from roost.cluster.plurals import count_text
 from roost.cluster.problems import is_overdue
 from roost.cluster.reach import REMEDY, UNREACHABLE, describe_address, status_of
 from roost.cluster.replica import ModelOrReplica
@@ -80,11 +81,6 @@ def table(*columns: str, right: Sequence[str] = (), optional: Sequence[str] = ()
 def queued_total(state: ClusterState) -> int:
     """Count the requests that wait, on workers and in the scheduler."""
     return state.total_queue_depth + sum(each.queued for each in state.models)
-
-
-def count_text(count: int, noun: str) -> str:
-    """Format a count with a noun whose plural ends in "s"."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def requests_text(state: ClusterState) -> str:

@@ -26,6 +26,7 @@ from roost.client.errors import ClusterUnreachable
 from roost.client.results import ClusterState, WorkerOutcome
 from roost.cluster.errors import RoostError
 from roost.cluster.names import printable
+from roost.cluster.plurals import count_text
 from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_FETCH_S
 from roost.infra.catalogue_file import truncate_names
 
@@ -122,7 +123,7 @@ def load(
     connection: Connection,
     replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", help="Least number of replicas; default 1.")] = None,
     worker: Worker = "",
-    pin: Annotated[bool, typer.Option("--pin", metavar="", help="Protect the model from eviction.")] = False,
+    pin: Annotated[bool, typer.Option("--pin", help="Protect the model from eviction.")] = False,
     timeout: LongTimeout = DEFAULT_TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
@@ -149,7 +150,7 @@ def unload(
     connection: Connection,
     worker: Worker = "",
     when_free: Annotated[
-        bool, typer.Option("--when-free", metavar="", help="Wait until the model is idle instead of failing if it is in use.")
+        bool, typer.Option("--when-free", help="Wait until the model is idle instead of failing if it is in use.")
     ] = False,
     timeout: LongTimeout = 600.0,
     as_json: AsJson = False,
@@ -211,7 +212,7 @@ def drain(
     worker: WorkerName,
     *,
     connection: Connection,
-    resume: Annotated[bool, typer.Option("--resume", metavar="", help="Stop draining and accept requests again.")] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Stop draining and accept requests again.")] = False,
     grace: Annotated[
         float,
         typer.Option(
@@ -232,7 +233,7 @@ def drain(
         if as_json:
             print_json({"worker_id": worker, "draining": not resume, "unfinished": unfinished})
         else:
-            print(f"{worker} accepts requests again" if resume else f"{worker} is draining; {unfinished} requests to finish")
+            print(f"{worker} accepts requests again" if resume else f"{worker} is draining; {count_text(unfinished, 'request')} to finish")
         return ExitCode.OK
 
     run(main, as_json=as_json)
@@ -243,7 +244,7 @@ def plan(
     plans: Annotated[list[str] | None, typer.Argument(metavar="[PLAN]...", help="Only these plans.", show_default=False)] = None,
     *,
     connection: Connection,
-    do: Annotated[bool, typer.Option("--do", metavar="", help="Execute the steps and wait for them.")] = False,
+    do: Annotated[bool, typer.Option("--do", help="Execute the steps and wait for them.")] = False,
     timeout: LongTimeout = 600.0,
     as_json: AsJson = False,
 ) -> None:

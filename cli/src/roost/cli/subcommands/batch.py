@@ -44,7 +44,7 @@ def batch(
         str, typer.Option("--tls-authority", metavar="FILE", help="CA certificate of an https gateway.", show_default=False)
     ] = "",
     concurrency: Annotated[int, typer.Option(min=1, max=512, metavar="N", help="Open requests per model.")] = 64,
-    retry_failed: Annotated[bool, typer.Option("--retry-failed", metavar="", help="Run the lines again that have an error row.")] = False,
+    retry_failed: Annotated[bool, typer.Option("--retry-failed", help="Run the lines again that have an error row.")] = False,
 ) -> None:
     """Run a file of requests as background work, model by model. Run it again to resume."""
 

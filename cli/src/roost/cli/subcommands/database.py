@@ -29,9 +29,9 @@ lazy from roost.cli.local.state_database import SQLITE_FILE
 lazy from roost.coordinator.offline import OfflineAdmin
 
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup's file.", show_default=False)]
-Yes = Annotated[bool, typer.Option("--yes", metavar="", help="Do not ask for confirmation.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 Offline = Annotated[
-    bool, typer.Option("--offline", metavar="", help="Open the database itself, by default that of `roost init`. Needs no coordinator.")
+    bool, typer.Option("--offline", help="Open the database itself, by default that of `roost init`. Needs no coordinator.")
 ]
 Location = Annotated[
     str, typer.Option("--database", metavar="URL", help="A SQLite file or PostgreSQL URL; implies --offline.", show_default=False)
@@ -86,7 +86,7 @@ def backup(
     file: File,
     *,
     connection: Connection,
-    uploads: Annotated[bool, typer.Option("--uploads/--no-uploads", metavar="", help="Copy the uploaded models, to FILE.uploads.")] = True,
+    uploads: Annotated[bool, typer.Option("--uploads/--no-uploads", help="Copy the uploaded models, to FILE.uploads.")] = True,
     offline: Offline = False,
     database: Location = "",
     state_dir: StateDir = None,

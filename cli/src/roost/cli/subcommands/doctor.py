@@ -49,7 +49,7 @@ def doctor(
         Path | None,
         typer.Option("--models", metavar="PATH", help="A catalogue file or a folder of GGUF files to check.", show_default=False),
     ] = None,
-    gpu: Annotated[bool, typer.Option("--gpu", metavar="", help="Test this machine's GPUs with a model, instead of a cluster.")] = False,
+    gpu: Annotated[bool, typer.Option("--gpu", help="Test this machine's GPUs with a model, instead of a cluster.")] = False,
     model: Annotated[
         str,
         typer.Option(

@@ -58,9 +58,7 @@ def schedule(
         float,
         typer.Option("--deadline", metavar="S", callback=finite, help="TTFT deadline in seconds; 0: none.", show_default=False),
     ] = 0.0,
-    reserve: Annotated[
-        bool, typer.Option("--reserve", metavar="", help="Reserve capacity and count the decision, as for a real request.")
-    ] = False,
+    reserve: Annotated[bool, typer.Option("--reserve", help="Reserve capacity and count the decision, as for a real request.")] = False,
     timeout: Timeout = 10.0,
     as_json: AsJson = False,
 ) -> None:
@@ -87,7 +85,7 @@ def generate(
     prompt: Annotated[str, typer.Argument(metavar="PROMPT", help='The text to continue; "-" reads it from stdin.', show_default=False)],
     *,
     connection: Connection,
-    chat: Annotated[bool, typer.Option("--chat", metavar="", help="Send PROMPT as a user message to a chat model.")] = False,
+    chat: Annotated[bool, typer.Option("--chat", help="Send PROMPT as a user message to a chat model.")] = False,
     max_tokens: Annotated[
         int, typer.Option("--max-tokens", metavar="N", help="Maximum tokens to generate; 0: the model's default.", show_default=False)
     ] = 0,
@@ -119,7 +117,7 @@ def generate(
         ),
     ] = ResumePolicy.FAST,
     timeout: LongTimeout = DEFAULT_TIMEOUT_S,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", metavar="", help="Print the routing decision and timings on stderr.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Print the routing decision and timings on stderr.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Generate text with MODEL and stream it. Only the text is printed on stdout."""

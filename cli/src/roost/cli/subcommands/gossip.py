@@ -26,7 +26,7 @@ MAX_KEY_BYTES = 1024  # a valid key file has 44 bytes
 
 Here = Annotated[
     bool,
-    typer.Option("--here", metavar="", help="Apply only to the called sidecar, not to all live ones.", show_default=False),
+    typer.Option("--here", help="Apply only to the called sidecar, not to all live ones.", show_default=False),
 ]
 KeyId = Annotated[str, typer.Argument(metavar="KEY_ID", help="Key ID (see `roost keys list`).", show_default=False)]
 

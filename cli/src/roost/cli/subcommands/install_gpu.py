@@ -46,8 +46,8 @@ def install_gpu(
         ),
     ] = "",
     index: Annotated[str, typer.Option("--index", metavar="URL", help="A mirror with a package index for each build below it.")] = INDEX,
-    yes: Annotated[bool, typer.Option("--yes", "-y", metavar="", help="Install without asking.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", metavar="", help="Only show what would be installed.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Install without asking.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be installed.")] = False,
 ) -> None:
     """Install the build of llama.cpp for this machine's GPU, and check it. If the check fails, the previous build is put back.
 

@@ -54,9 +54,9 @@ def logs(
     tail: Annotated[
         int | None, typer.Option("--tail", metavar="N", min=0, max=MAX_TAIL, help="Only each worker's last N lines.", show_default=False)
     ] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", metavar="", help="Keep printing new lines until Ctrl-C.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")] = False,
     timeout: Timeout = 10.0,
-    as_json: Annotated[bool, typer.Option("--json", metavar="", help="Print one JSON object; with --follow one per log line.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object; with --follow one per log line.")] = False,
 ) -> None:
     """Show the output of a model's server process, also after it has crashed or been unloaded.
 

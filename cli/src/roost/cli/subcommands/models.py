@@ -61,9 +61,7 @@ Source = Annotated[
 ]
 FILE_HELP = "Catalogue file to edit. Running services reload it within 2 s."
 File = Annotated[Path, typer.Option("--models", metavar="FILE", help=FILE_HELP)]
-InCluster = Annotated[
-    bool, typer.Option("--cluster", metavar="", help="Change the running cluster's database, for all workers, instead of a file.")
-]
+InCluster = Annotated[bool, typer.Option("--cluster", help="Change the running cluster's database, for all workers, instead of a file.")]
 DEFAULT_FILE = USUAL_CATALOGUE
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Model name used in requests.", show_default=False)]
 
@@ -99,7 +97,7 @@ def models(
     context: typer.Context,
     *,
     shows_all: Annotated[
-        bool, typer.Option("--all", metavar="", help="Also list the built-in models beside your own, and those that no worker can run.")
+        bool, typer.Option("--all", help="Also list the built-in models beside your own, and those that no worker can run.")
     ] = False,
     connection: Connection,
     timeout: Timeout = 10.0,
@@ -160,7 +158,7 @@ def add(
     file: File = DEFAULT_FILE,
     cluster: InCluster = False,
     connection: Connection,
-    as_json: Annotated[bool, typer.Option("--json", metavar="", help="With --cluster, print the entry as JSON.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="With --cluster, print the entry as JSON.")] = False,
 ) -> None:
     """Add a model, an adapter or a group: to the whole cluster with --cluster, or else to a catalogue file, which is created if needed."""
 
@@ -220,7 +218,7 @@ def import_(
     config: Annotated[Path, typer.Argument(metavar="FILE", help="llama-swap's YAML configuration.", show_default=False)],
     *,
     file: File = DEFAULT_FILE,
-    dry_run: Annotated[bool, typer.Option("--dry-run", metavar="", help="Print the new entries instead of writing them.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the new entries instead of writing them.")] = False,
 ) -> None:
     """Append the models of a llama-swap configuration to a catalogue file, and list what has no equivalent.
 

@@ -38,7 +38,7 @@ Key = Annotated[str, typer.Option(metavar="NAME", help="Only this API key, or RO
 Tenant = Annotated[str, typer.Option(metavar="NAME", help="Only this tenant.", show_default=False)]
 Model = Annotated[str, typer.Option(metavar="NAME", help="Only this model.", show_default=False)]
 Limit = Annotated[int, typer.Option(min=0, metavar="N", help="Most rows to list; 0 for all.")]
-AsCsv = Annotated[bool, typer.Option("--csv", metavar="", help="Print CSV instead of a table.")]
+AsCsv = Annotated[bool, typer.Option("--csv", help="Print CSV instead of a table.")]
 
 
 def register(app: typer.Typer) -> None:
@@ -122,7 +122,7 @@ def usage(
 def requests(
     *,
     connection: Connection,
-    running: Annotated[bool, typer.Option("--running", metavar="", help="List the requests that run or wait now, oldest first.")] = False,
+    running: Annotated[bool, typer.Option("--running", help="List the requests that run or wait now, oldest first.")] = False,
     since: Since = "",
     until: Until = "",
     key: Key = "",

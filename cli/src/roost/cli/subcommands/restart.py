@@ -40,7 +40,7 @@ def restart(
     ] = None,
     *,
     connection: Connection,
-    rolling: Annotated[bool, typer.Option("--rolling", metavar="", help="Restart all live workers.")] = False,
+    rolling: Annotated[bool, typer.Option("--rolling", help="Restart all live workers.")] = False,
     grace: Annotated[
         float,
         typer.Option(
@@ -59,9 +59,7 @@ def restart(
             help=f"Seconds to wait for each worker (default: {RETURN_S:g}, once it has drained); on timeout, the rest are skipped.",
         ),
     ] = None,
-    force: Annotated[
-        bool, typer.Option("--force", metavar="", help="Restart even a worker that keeps a model up through a failed change.")
-    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Restart even a worker that keeps a model up through a failed change.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Drain and restart workers one at a time, waiting for each to come back with its models before the next."""

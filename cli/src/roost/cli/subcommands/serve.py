@@ -74,16 +74,14 @@ def serve(
     ] = DEFAULT_IDLE,
     print_unit: Annotated[
         bool,
-        typer.Option(
-            "--print-unit", metavar="", help="Print a systemd user unit, or on macOS a launchd agent, that runs this command at login."
-        ),
+        typer.Option("--print-unit", help="Print a systemd user unit, or on macOS a launchd agent, that runs this command at login."),
     ] = False,
     require_keys: Annotated[bool | None, require_keys_option()] = None,
     allow_pull: Annotated[
-        bool, typer.Option("--allow-pull", metavar="", help="Let callers without a key add and remove hub models, as with `ollama pull`.")
+        bool, typer.Option("--allow-pull", help="Let callers without a key add and remove hub models, as with `ollama pull`.")
     ] = False,
     state_dir: Annotated[Path | None, state_dir_option("the log and the database", "serve")] = None,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", metavar="", help="Log at debug level, and also to the terminal.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Log at debug level, and also to the terminal.")] = False,
     host: Annotated[
         str | None,
         host_option("Bind address of the HTTP API; 0.0.0.0 admits other machines. Default: 127.0.0.1, where all other ports stay."),

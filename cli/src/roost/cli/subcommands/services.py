@@ -46,12 +46,12 @@ def prepare(context: typer.Context) -> None:
 
 
 def simulate(context: typer.Context) -> None:
-    """Simulate a cluster deterministically in virtual time. Options: roost simulate --help."""
+    """Simulate a cluster deterministically in virtual time. Needs the extra `sim`. Options: roost simulate --help."""
     exec_module("roost.cli.simulate", context.args)
 
 
 def experiment(context: typer.Context) -> None:
-    """Run experiments, simulated or on real processes, and write reports. Options: roost experiment --help."""
+    """Run experiments, simulated or on real processes, and write reports. Needs the extra `sim`. Options: roost experiment --help."""
     exec_module("roost.lab.experiments", context.args)
 
 

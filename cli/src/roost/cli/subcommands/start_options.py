@@ -19,7 +19,7 @@ Adopt = Annotated[
 
 def require_keys_option(variable: str | None = None) -> object:
     text = "Reject callers without a key from `roost api-keys`. Default: on if other machines can reach --host."
-    return typer.Option("--require-keys/--no-require-keys", metavar="", envvar=variable, show_envvar=False, show_default=False, help=text)
+    return typer.Option("--require-keys/--no-require-keys", envvar=variable, show_envvar=False, show_default=False, help=text)
 
 
 def memory_option(text: str) -> object:

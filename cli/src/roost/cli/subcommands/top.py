@@ -36,9 +36,9 @@ def register(app: typer.Typer) -> None:
 def top(
     *,
     connection: Connection,
-    models: Annotated[bool, typer.Option("--models", metavar="", help="Start in the model view.")] = False,
-    gpus: Annotated[bool, typer.Option("--gpus", metavar="", help="Start in the GPU view: each GPU and the models on it.")] = False,
-    once: Annotated[bool, typer.Option("--once", metavar="", help="Print one screen and exit (the default without a terminal).")] = False,
+    models: Annotated[bool, typer.Option("--models", help="Start in the model view.")] = False,
+    gpus: Annotated[bool, typer.Option("--gpus", help="Start in the GPU view: each GPU and the models on it.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print one screen and exit (the default without a terminal).")] = False,
     interval: Annotated[float, typer.Option("--interval", metavar="S", min=0.05, max=60.0, help="Refresh interval in seconds.")] = 1.0,
     timeout: Timeout = 10.0,
 ) -> None:

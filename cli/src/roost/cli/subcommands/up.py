@@ -104,7 +104,6 @@ def up(
         bool,
         typer.Option(
             "--simulated",
-            metavar="",
             help=f"Use simulated models (no weights, fake output, published speeds) on workers with {SIMULATED_MEMORY} each.",
         ),
     ] = False,
@@ -206,7 +205,6 @@ def up(
         bool,
         typer.Option(
             "--metrics/--no-metrics",
-            metavar="",
             help="Serve metrics on the ports above; --no-metrics uses arbitrary free ports instead.",
             show_default=False,
             rich_help_panel=PORTS_PANEL,
@@ -215,10 +213,8 @@ def up(
     start_timeout: Annotated[
         float, typer.Option("--start-timeout", metavar="S", callback=positive, help="Seconds to wait for all workers to be ready.")
     ] = 180.0,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", metavar="", help="Enable verbose logging in all processes.")] = False,
-    as_json: Annotated[
-        bool, typer.Option("--json", metavar="", help="Print one JSON object at the end on stdout; the rest goes to stderr.")
-    ] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Enable verbose logging in all processes.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object at the end on stdout; the rest goes to stderr.")] = False,
 ) -> None:
     """Run a local cluster of real processes and show its status until Ctrl-C.
 

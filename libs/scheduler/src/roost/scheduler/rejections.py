@@ -6,6 +6,7 @@ from typing import Final
 from roost.cluster.decision import PlacementRequest
 from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, ModelNotOffered, ModelTooLarge, NoWorkers
 from roost.cluster.gpu_status import GPU_LOST, lost_gpu_error
+from roost.cluster.plurals import count_text
 from roost.cluster.reach import REMEDY
 from roost.cluster.tracking.worker_memory import holding_of, too_large_for
 from roost.cluster.view import ClusterView, WorkerEntry
@@ -68,7 +69,7 @@ def rejection_for(
     }
     known = len(view.entries)
     summary = ", ".join(f"{count} {cause}" for cause, count in causes.items() if count)
-    why = f"{known} worker{'s' if known != 1 else ''} known: {summary}"
+    why = f"{count_text(known, 'worker')} known: {summary}"
     for_operator = ""
     if pinned and not _could_be_loaded(view, request) and (pins := _name_pins(view, fleet, unable, request.model)):
         for_operator = f"too much memory is pinned to load {request.model} ({pins}); free some with `roost unpin`"

@@ -14,6 +14,7 @@ from roost.cli.runner import print_json, print_stderr, require_extras, run
 from roost.cli.subcommands.records import Since, Until, filter_of, seconds_text
 from roost.client.records import csv_text
 from roost.cluster.errors import InvalidField
+from roost.cluster.plurals import count_text
 from roost.v1.records_pb2 import RecordedRequest, RecordFilter
 lazy from roost.lab.capacity.changes import ClusterChange, parse_change, replay, usual_changes
 lazy from roost.lab.capacity.history import History, Outcome, history_of  # would slow down --help
@@ -81,19 +82,19 @@ def _export(requests: list[RecordedRequest], path: Path) -> None:
     rows = [(round(each.at - ran[0].at, 3), each.model, max(1, each.prompt_tokens), max(1, each.output_tokens)) for each in ran]
     path.write_text(csv_text(_TRACE_COLUMNS, (dict(zip(_TRACE_COLUMNS, row, strict=True)) for row in rows)), encoding="utf-8")
     flags = f"--trace {shlex.quote(str(path))} --workers {len({each.worker for each in ran})} --duration {rows[-1][0] + 1:.0f}"
-    print_stderr(f"Wrote {len(rows):,} requests. Replay them with: roost simulate {flags}")
+    print_stderr(f"Wrote {count_text(len(rows), 'request')}. Replay them with: roost simulate {flags}")
 
 
 def _compare(history: History, texts: list[str], plot: Path | None, *, as_json: bool) -> None:
     changes = [ClusterChange("simulated, unchanged"), *([parse_change(text, history) for text in texts] or usual_changes(history))]
     rows, began = [("what happened", history.real)], time.monotonic()
-    print_stderr(f"Replaying {len(history.asks):,} requests for {len(history.specs)} models on {len(history.workers)} workers.")
+    models, workers = count_text(len(history.specs), "model"), count_text(len(history.workers), "worker")
+    print_stderr(f"Replaying {len(history.asks):,} requests for {models} on {workers}.")
     for change in changes:
         rows.append((change.name, replay(history, change, _Progress(change.name, round(len(history.asks) * change.traffic), began))))  # noqa: PERF401
-    real_s, simulated_s = rows[0][1].mean_wait_s, rows[1][1].mean_wait_s
     notes = list(history.notes)
-    if abs(simulated_s - real_s) > max(0.3 * real_s, 0.05):
-        notes.append("The unchanged cluster's simulation misses the real mean wait by over 30 %, so take the other rows as rough.")
+    if not rows[1][1].is_close_to(history.real):
+        notes.append("The unchanged cluster's simulation misses the real waits by over 30 %, so take the other rows as rough.")
     if as_json:
         print_json({"results": [{"cluster": name, **_figures(outcome)} for name, outcome in rows], "notes": list(notes)})
     else:

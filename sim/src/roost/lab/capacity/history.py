@@ -13,6 +13,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, GGUF_ENGINES, SIMULATED, ModelSpec
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.plurals import count_text
 from roost.cluster.sizes import MEMORY_SHARE
 from roost.cluster.tracking.stored_models import replicas_in
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
@@ -49,6 +50,11 @@ class Outcome(NamedTuple):
     @property
     def mean_wait_s(self) -> float:
         return statistics.fmean(self.waits) if self.waits else 0.0
+
+    def is_close_to(self, real: Outcome) -> bool:
+        """Return whether the mean, median and 95th percentile of the waits are each within 30 % or 50 ms of the real ones."""
+        pairs = [(self.mean_wait_s, real.mean_wait_s), *((self.wait_s(share), real.wait_s(share)) for share in (0.5, 0.95))]
+        return all(abs(own_s - real_s) <= max(0.3 * real_s, 0.05) for own_s, real_s in pairs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,9 +101,9 @@ def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent]
     at_start = {(stay.worker, stay.model) for stay in stays(events, state, 0.0, now) if stay.since <= first <= stay.until}
     notes = ["The models run on servers that Roost does not start. Each worker is taken to have its own."] if are_external else []
     if len(kept) < len(wanted):
-        notes.append(f"{len(wanted) - len(kept)} requests are left out: their models are remote, or no longer in the catalogue.")
+        notes.append(f"Left out: {count_text(len(wanted) - len(kept), 'request')} for remote or removed models.")
     if gone := {each.worker for each in kept if each.worker} - {worker.node_id for worker in workers}:
-        notes.append(f"The period's requests also ran on {len(gone)} workers that are gone. Only today's are simulated.")
+        notes.append(f"The period's requests also ran on {count_text(len(gone), 'former worker')}. Only today's are simulated.")
     specs = [_spec(catalogue[name], sizes[name], loads, workers) for name in names]
     by_model: dict[str, list[RecordedRequest]] = {name: [] for name in names}
     for each in kept:

@@ -43,7 +43,7 @@ def chaos(
         ),
     ] = "",
     http: Annotated[
-        bool, typer.Option("--http", metavar="", help="Call a gateway's OpenAI API instead of gRPC. Leaves out the overload scenarios.")
+        bool, typer.Option("--http", help="Call a gateway's OpenAI API instead of gRPC. Leaves out the overload scenarios.")
     ] = False,
     trials: Annotated[int, typer.Option("--trials", metavar="N", min=1, max=MAX_TRIALS, help="Trials per scenario.")] = 1,
     seed: Annotated[int, typer.Option("--seed", metavar="N", help="Seed for the faults' targets and times.")] = 1,
@@ -63,8 +63,8 @@ def chaos(
             show_default=False,
         ),
     ] = None,
-    list_only: Annotated[bool, typer.Option("--list", metavar="", help="List the scenarios and exit.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", metavar="", help="Print one JSON object on stdout.")] = False,
+    list_only: Annotated[bool, typer.Option("--list", help="List the scenarios and exit.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object on stdout.")] = False,
 ) -> None:
     """Inject faults into a local cluster of real processes under load, and count lost tokens and failed requests."""
 

@@ -2,6 +2,7 @@
 
 import typer
 
+from roost.cli.typed_options import TypedCommand
 from roost.lab.experiments.command import experiment
 
 
@@ -9,7 +10,7 @@ def main() -> None:
     app = typer.Typer(
         name="roost experiment", context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110}, add_completion=False
     )
-    app.command()(experiment)
+    app.command(cls=TypedCommand)(experiment)
     app(prog_name="roost experiment")
 
 

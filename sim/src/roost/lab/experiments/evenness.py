@@ -91,7 +91,7 @@ def _table(measured: dict[str, list[dict[str, float]]]) -> Table:
         columns: list[Interval] = [interval(column(measured, plane, name)) for plane in PLANES]
         columns.append(paired(column(measured, GOSSIP, name), column(measured, CENTRAL, name)))
         rows.append((title, *(format(each, spec) for each in columns)))
-    return Table("Mean over seeds with its 95 % interval", ("measure", "central", "gossip", "gossip - central"), tuple(rows))
+    return Table("Means, and 95 % intervals for several seeds", ("measure", "central", "gossip", "gossip - central"), tuple(rows))
 
 
 def _figures(runs: dict[str, list[RunRecord]]) -> tuple[Figure, ...]:

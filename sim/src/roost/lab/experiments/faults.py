@@ -161,7 +161,9 @@ def _table(scenarios: Sequence[Scenario], measured: dict[str, list[dict[str, flo
         )
     columns = ("scenario", "served", "served while down", "recovery, s", "p99 TTFT while down, s", "retried", "all seeds")
     return Table(
-        f"Killed at {KILL_AT_S:g} s, restarted {RESTART_AFTER_S:g} s later; means over seeds with 95 % intervals", columns, tuple(rows)
+        f"Killed at {KILL_AT_S:g} s, restarted {RESTART_AFTER_S:g} s later; means, and 95 % intervals for several seeds",
+        columns,
+        tuple(rows),
     )
 
 

@@ -125,7 +125,7 @@ def _base_table(base: dict[str, list[Summary]]) -> Table:
         shown: list[Interval] = [interval(central), interval(gossip), paired(gossip, central)]
         rows.append((title, *(format(each, spec) for each in shown)))
     return Table(
-        "Both modes, same requests; means over seeds with 95 % intervals",
+        "Both modes, same requests; means, and 95 % intervals for several seeds",
         ("measure", "central", "gossip", "gossip - central"),
         tuple(rows),
     )

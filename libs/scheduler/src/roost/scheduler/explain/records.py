@@ -14,6 +14,7 @@ from roost.cluster.decision import CachedPrompt, Cost, Decision, Move, Placement
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pool_use import gpu_names
 from roost.cluster.models.tiers import StorageTier
+from roost.cluster.plurals import count_text
 from roost.cluster.replica import Replica
 from roost.cluster.tracking.stored_models import has_adapter_loaded
 from roost.cluster.values import value
@@ -324,7 +325,7 @@ def _describe_ready(chosen: Candidate, model: str) -> str:
 
 
 def _describe_move(move: Move) -> str:
-    return f"{move.requests} {'stream' if move.requests == 1 else 'streams'} of {move.model} to {move.to}"
+    return f"{count_text(move.requests, 'stream')} of {move.model} to {move.to}"
 
 
 def _describe_queue(request: PlacementRequest, chosen: Candidate, estimate: Estimate) -> str:

@@ -11,6 +11,7 @@ Background jobs have a queue of their own, and get the slots that no other job c
 from collections.abc import Callable
 
 from roost.cluster.errors import NoCapacity
+from roost.cluster.plurals import count_text
 from roost.cluster.replica import Replica
 from roost.scheduler.queueing.fairness import TenantTurns
 from roost.worker.core.cache.residency import Residency
@@ -103,7 +104,7 @@ class Slots:
     def queue_full_error(self, expected_s: float) -> NoCapacity:
         """Build the queue-full error. `expected_s` is the expected time until the queue has space, and sets the retry delay."""
         retry_s = min(MAX_RETRY_S, max(MIN_RETRY_S, expected_s))
-        return NoCapacity(f"the queue is full: {self.queue_capacity} requests wait for {self.slots} slots", retry_s)
+        return NoCapacity(f"the queue is full: {self.queue_capacity} requests wait for {count_text(self.slots, 'slot')}", retry_s)
 
     def admit(self, job: Job, now: float, waited_s: float = 0.0) -> None:
         """Queue a request. `waited_s`, its earlier wait in other queues, counts towards priority aging. Check `is_full` first."""
