@@ -63,8 +63,13 @@ async def visit(world, models):
 def all_fit(world, models):
     """Return whether each model finds a card, wherever the others are."""
 
+    def taken_bytes(model):
+        """A server that can sleep keeps its size. That costs the others starts only if the disk has no space for their weights."""
+        kept = [server.given_bytes for server in model.running if server.can_sleep and world.disk != "ample"]
+        return max([*kept, *(model.generous_bytes(card) for card in world.cards)])
+
     def finds_card(model):
-        others_bytes = sum(max(other.generous_bytes(card) for card in world.cards) for other in models if other is not model)
+        others_bytes = sum(taken_bytes(other) for other in models if other is not model)
         spare = [card.usable - rules.RESERVE_BYTES - model.generous_bytes(card) for card in world.cards if model.fits(card)]
         return others_bytes < sum(max(0, each) for each in spare)
 

@@ -30,7 +30,7 @@ SLEEPS = "9. a server sleeps if it can, and a wake changes no answer"
 
 RESERVE_BYTES = 1.5 * GB  # of a card, for the worker's margin and its rounding
 SLEEPER_BYTES = 2.75 * GB  # that a worker may reserve of each card for a sleeping server
-TRIAL_S = 1.5  # at least, between the single requests with which a scheduler tries a silent worker again
+TRIAL_S = 0.7  # at least, between the single requests with which a scheduler tries a silent worker again: its shortest backoff
 TOGETHER_S = 15.0  # servers that end within this time may have been evicted for one load
 
 

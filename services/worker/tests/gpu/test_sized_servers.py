@@ -2,9 +2,7 @@
 
 import asyncio
 import json
-from dataclasses import replace
 from itertools import pairwise
-from unittest import mock
 
 import pytest
 from gpu_worker import gpu_worker, holders, pool
@@ -18,7 +16,6 @@ from structlog.testing import capture_logs
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.replica import Replica
-from roost.worker.control.resources.card_supply import CardSupply
 
 pytestmark = pytest.mark.slow
 
@@ -344,16 +341,17 @@ async def test_nothing_is_learned_from_a_start_that_shared_its_turn(tmp_path, ca
         await overdue
 
 
-async def test_a_further_replica_takes_the_size_that_was_planned_although_cards_are_no_longer_short(tmp_path, cards):
-    cards(2)
-    async with worker(tmp_path, many(tmp_path, "abcdefgh")) as running:
-        _, neighbour = [await ask(running, name) for name in "ab"]
-        recipes = running.runtime.preparation.recipes
-        with mock.patch.object(CardSupply, "update", return_value=0):
-            recipes.set_machine(replace(recipes.machine, has_spare_cards=True))
-            await running.runtime.load(Replica("a", 2))
-            assert recipes.running[Replica("a", 2)].spec.auto_size is not None
-            assert (await ask(running, "b"))["pid"] == neighbour["pid"]
+async def test_a_worker_that_shares_goes_on_doing_so_when_cards_are_no_longer_short(tmp_path, cards):
+    cards(3)
+    kept = many(tmp_path, "abc")
+    async with worker(tmp_path, kept + many(tmp_path, "defgh")) as running:
+        neighbours = [await ask(running, name) for name in "ab"]
+        (tmp_path / "models.toml").write_text(kept)
+        await running.reload()
+        await running.runtime.load(Replica("a", 2))
+        assert fraction(await ask(running, "c")) < 1
+        assert running.runtime.preparation.recipes.running[Replica("a", 2)].spec.auto_size is not None
+        assert (await ask(running, "b"))["pid"] == neighbours[1]["pid"]
 
 
 async def test_long_prompts_at_two_replicas_restart_only_one(tmp_path, cards):

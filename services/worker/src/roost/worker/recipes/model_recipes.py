@@ -104,8 +104,7 @@ class ModelRecipes:
 
     def options_of(self, replica: Replica) -> ModelOptions | None:
         """Return the ways in which a model could start now. Return None if it has no choice, or if its file has gone."""
-        if replica not in self._wanted or self._is_sized_like_first(replica):
-            replica = Replica(replica.model)
+        replica = replica if replica in self._wanted else Replica(replica.model)
         recipe = self._wanted.get(replica)
         if recipe is None or (recipe.spec.auto_size is None and (recipe.facts.file is None or not self.has_files(replica))):
             return None
@@ -121,11 +120,6 @@ class ModelRecipes:
                 options = options_for(recipe_for(recipe.entry, facts, self.machine), file, self.machine)
             known = self._options[replica] = (recipe.entry, facts, self.machine, options)
         return known[3]
-
-    def _is_sized_like_first(self, replica: Replica) -> bool:
-        """Return whether a replica that would take whole GPUs shares one instead. Schedulers plan it with the first one's size."""
-        is_whole = replica not in self.running and self._wanted[replica].spec.auto_size is None
-        return is_whole and self[replica.model].spec.auto_size is not None
 
     async def prompt_files(self, name: str) -> PromptFiles | None:
         """Return a model's chat template and tokenizer, or None if they are unknown. Raises OSError."""
@@ -368,8 +362,7 @@ class ModelRecipes:
         self.check_files(replica.model)
         self.follow(replica)
         if (wanted := self._wanted[replica]).facts.model is not None:
-            sizing = self[replica.model].sizing if self._is_sized_like_first(replica) else wanted.sizing
-            size = None if option is None or sizing is None else sizing.at(option.tokens)
+            size = None if option is None or wanted.sizing is None else wanted.sizing.at(option.tokens)
             is_unchanged = size is None and wanted.spec.auto_size is None  # then its measurements still apply
             facts = replace(wanted.facts, is_size_fixed=True) if is_unchanged else with_auto_size(wanted.facts, size)
             self._set(replica, wanted.entry, facts)

@@ -46,7 +46,9 @@ class CardSupply:
             is_sizable = any(self._recipes[name].facts.model is not None for name in self._recipes.catalogue.names)
             self._wanted = wanted_cards(self._recipes.catalogue, machine) if is_sizable else 0
         lacking = max(0, self._wanted - (1 if machine.gpus is None else len(machine.gpus.whole_gpus(1))))
-        has_spare_cards = lacking <= self._peer_cards
+        # Beside a server that shares, a whole GPU may not be free, and schedulers plan its further replicas with its size.
+        is_sharing = any(recipe.spec.auto_size is not None for recipe in self._recipes.running.values())
+        has_spare_cards = lacking <= self._peer_cards and not is_sharing
         if self._wanted and has_spare_cards != machine.has_spare_cards:
             get_logger().info("server_sizing_changed", shares=not has_spare_cards, wanted_cards=self._wanted, peer_cards=self._peer_cards)
             self._recipes.set_machine(replace(machine, has_spare_cards=has_spare_cards))
