@@ -30,7 +30,7 @@ SLEEPS = "9. a server sleeps if it can, and a wake changes no answer"
 
 RESERVE_BYTES = 1.5 * GB  # of a card, for the worker's margin and its rounding
 SLEEPER_BYTES = 2.75 * GB  # that a worker may reserve of each card for a sleeping server
-TRIAL_S = 0.7  # at least, between the single requests with which a scheduler tries a silent worker again: its shortest backoff
+TRIAL_S = 1.5  # at least, between the single requests with which each scheduler tries a silent worker again
 TOGETHER_S = 15.0  # servers that end within this time may have been evicted for one load
 
 
@@ -103,11 +103,13 @@ class Neighbourhood(World):
 
     def on_request(self, server, *, is_probe):
         self.check(not server.is_asleep, SLEEPS, f"{server} has got a request while it sleeps")
-        is_trial, server.asked_at = clock.now >= server.asked_at + TRIAL_S, clock.now
+        if is_probe or server.given_up_at >= clock.now - 1:
+            return
+        server.tried_at.append(clock.now)
+        is_trial = sum(at > clock.now - TRIAL_S for at in server.tried_at) <= max(1, len(self.cluster.sidecars))
         others = [each for each in server.model.running if each.is_serving and not each.freeze]
         has_sibling = any(each.worker is server.worker or not is_trial for each in others)
-        is_known = server.given_up_at < clock.now - 1
-        self.check(is_probe or not (is_known and has_sibling), OBSERVED, f"{server} was found silent, and still gets requests")
+        self.check(not has_sibling, OBSERVED, f"{server} was found silent, and still gets requests")
 
     def on_sleep(self, server):
         self.note(f"{server} goes to sleep")

@@ -60,7 +60,7 @@ class Server:
         self.started_at, self.ended_at = clock.now, math.inf
         self.is_ready = self.is_asleep = self.is_stopping = False
         self.freeze = ""  # "process", as by SIGSTOP, or "engine", whose front end still responds
-        self.asked_at = -math.inf
+        self.tried_at = []  # when it got requests after it was found silent
         self.given_up_at = math.inf  # when its worker first gave up a request since it froze
         self.cache_tokens = self.context_tokens = 0
         self.given_bytes = 0  # of each card: what it holds once it has had a long prompt

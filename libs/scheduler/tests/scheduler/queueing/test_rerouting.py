@@ -9,7 +9,7 @@ from placement_cases import GB
 from roost.cluster.memory.pools import HOST, MemoryPool
 from roost.cluster.models.replicas import merged
 from roost.cluster.view import NEVER_S, ClusterView
-from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
+from roost.cluster.worker_state import CatalogueModel, Liveness, ModelFailure, ModelPhase, ModelStatus, WorkerState
 from roost.scheduler.config import SchedulerConfig
 from roost.scheduler.decider import Decider
 from roost.scheduler.effects import RerouteEffect
@@ -47,6 +47,10 @@ class Sidecar:
     def other(self, busy: int, *models: str) -> list[RerouteEffect]:
         """Receive the state of another worker, whose queue is empty."""
         return self._gossip(self._state(OTHER, busy, dict.fromkeys(models, 0)))
+
+    def other_silent(self) -> list[RerouteEffect]:
+        """Receive the state of another worker, whose server of "a" has stopped responding and has lost its requests."""
+        return self._gossip(replace(self._state(OTHER, 0, {"a": 0}), failing={"a": ModelFailure(lost_calls=2, may_be_healthy=True)}))
 
     def third(self, **queued: int) -> list[RerouteEffect]:
         """Receive the state of a busy third worker."""
@@ -138,6 +142,12 @@ def test_a_request_leaves_its_load_for_a_quiet_holder_that_nobody_reports_dead()
     sidecar.other(0, "a")
     moved = [sidecar.own_load(queued=1, ready_in_s=30.0, has_memory=True) for _ in range(20)]
     assert (any(moved[:10]), summarize(moved[-1])) == (False, [(OWN, "a", 1)])
+
+
+def test_no_request_is_rerouted_to_the_free_slots_of_a_silent_server() -> None:
+    sidecar = Sidecar()
+    sidecar.other_silent()
+    assert sidecar.own(a=3) == []
 
 
 def test_the_worker_with_the_longest_queue_gets_a_single_free_slot_first() -> None:

@@ -147,8 +147,13 @@ class Rerouter:
         return _Gain(gained_s, status.replica, status.queued, choice.candidate.node_id) if gained_s > 0 else None
 
     def _choose_other_worker(self, model: str, now: float) -> Choice | None:
-        """Return the worker that the routing policy would pick for a new request for the model, if the local worker were excluded."""
-        placer, request = self._placer, PlacementRequest("", model, excluded=frozenset({self._local_worker}))
+        """Return the worker that the routing policy would pick for a new request for the model, if the local worker were excluded.
+
+        A worker that fails on the model has free slots for that very reason. It is a last resort, which no queued request needs.
+        """
+        placer = self._placer
+        failing = [each.node_id for each in placer.failures.failing_workers(model)]
+        request = PlacementRequest("", model, excluded=frozenset([self._local_worker, *failing]))
         choice = placer.choose(exclude_skipped(request, placer.failures.skipped_workers(request, placer.fleet, now)))
         return choice if isinstance(choice, Choice) else None
 
