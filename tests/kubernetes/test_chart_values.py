@@ -308,6 +308,10 @@ def test_the_values_of_the_previous_release_are_accepted(values):
         ("pools.gpu.count=0,pools.gpu.autoscaling.maxCount=2", "count"),
         ("coordinator.replicas=3", "databaseSecret"),
         ("ingress.hosts={a.example.com},ingress.grpcHosts={a.example.com}", "grpcHosts"),
+        ("workers.resources.requests.memory=16Gi", "limits.memory"),
+        ("workers.resources.limits.cpu=1500m", "requests.cpu"),
+        ("gateway.resources.limits.memory=200M", "gateway.resources"),
+        ("workers.resources.limits.nvidia\\.com/gpu=1,models=models.a.preset = 'vllm'", "limits.memory"),
     ],
 )
 def test_a_wrong_value_is_rejected_by_name(setting, named):

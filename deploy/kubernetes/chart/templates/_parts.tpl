@@ -145,7 +145,7 @@ an existing StatefulSet keeps its own. `pending` is then true if the values diff
 
 {{- /* A Kubernetes quantity in bytes. The API server rewrites quantities, such as 1024Gi to 1Ti, so their text cannot be compared. */}}
 {{- define "roost.bytes" -}}
-{{- $units := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}
+{{- $units := dict "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}
 {{- $unit := regexFind "[A-Za-z]+$" . }}
 {{- mulf (trimSuffix $unit .) (get $units $unit | default 1) }}
 {{- end }}
