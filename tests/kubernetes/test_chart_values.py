@@ -311,6 +311,7 @@ def test_the_values_of_the_previous_release_are_accepted(values):
         ("workers.resources.requests.memory=16Gi", "limits.memory"),
         ("workers.resources.limits.cpu=1500m", "requests.cpu"),
         ("gateway.resources.limits.memory=200M", "gateway.resources"),
+        ("pools.big.resources.requests.memory=2Gi,pools.big.resources.limits.memory=1Gi", "pools.big.resources"),
         ("workers.resources.limits.nvidia\\.com/gpu=1,models=models.a.preset = 'vllm'", "limits.memory"),
     ],
 )
@@ -318,6 +319,13 @@ def test_a_wrong_value_is_rejected_by_name(setting, named):
     done = attempt_offline("helm", "template", "roost", CHART, "--set", setting)
     assert done.returncode != 0
     assert named in done.stderr
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_the_default_memory_is_accepted_if_another_pool_can_run_vllm(count):
+    small = rf"workers.count={count},workers.resources.limits.nvidia\.com/gpu=1,models=models.a.preset = 'vllm'"
+    large = r"pools.big.resources.limits.memory=64Gi,pools.big.resources.limits.nvidia\.com/gpu=1"
+    assert ("StatefulSet", "roost-worker-big") in objects("--set", f"{small},{large}")
 
 
 def test_a_pool_takes_what_it_lacks_from_workers_and_restarts_no_other_pod():

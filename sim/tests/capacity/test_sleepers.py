@@ -42,9 +42,9 @@ def test_more_ram_or_a_faster_disk_shortens_the_wakes():
     assert median_wait_s(past, "ram=256GB") < 3
 
 
-def test_a_small_models_short_wake_says_nothing_about_the_disk():
+def test_a_small_models_short_wake_says_nothing_about_speeds():
     physics = history(file_bytes=GB).workers[0].storage.sleep.physics
-    assert physics == Physics(ram_bytes_per_s=GB)
+    assert physics == Physics()
 
 
 def test_servers_that_have_not_slept_start_again_unless_sleep_is_tried():

@@ -47,11 +47,24 @@ def _adapt(command: TyperCommand | TyperGroup) -> None:
     for parameter in command.params:
         if isinstance(parameter, TyperOption | TyperArgument) and (parse := _parser_of(parameter)):
             _parse_first(parameter, parse)
-        elif isinstance(parameter, TyperOption) and parameter.type_descriptor.annotation is bool:
-            parameter.metavar = ""  # instead of "<bool>", since a flag takes no value
+    _hide_flag_types(command)
     for inner in command.commands.values() if isinstance(command, TyperGroup) else ():
         if isinstance(inner, TyperCommand | TyperGroup):
             _adapt(inner)
+
+
+def _hide_flag_types(command: TyperCommand | TyperGroup) -> None:
+    """Keep "<bool>" out of the help, since a flag takes no value. `--help` is not in `params`, and is made on demand."""
+    get_params = command.get_params
+
+    def without_types(ctx: Any) -> list[Any]:
+        parameters = get_params(ctx)
+        for parameter in parameters:
+            if isinstance(parameter, TyperOption) and parameter.type_descriptor.annotation is bool:
+                parameter.metavar = ""
+        return parameters
+
+    command.get_params = without_types  # type: ignore[method-assign]
 
 
 def _option_name(written: str) -> str:

@@ -16,6 +16,8 @@ from structlog.testing import capture_logs
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.replica import Replica
+from roost.v1.messages_pb2 import WorkerLoadReport
+from roost.worker.control.resources import card_supply
 
 pytestmark = pytest.mark.slow
 
@@ -54,6 +56,17 @@ async def test_models_take_whole_cards_while_there_are_enough(tmp_path, cards):
     cards(2)
     async with worker(tmp_path, many(tmp_path, "ab")) as running:
         assert [fraction(await ask(running, name)) for name in "ab"] == [1, 1]
+
+
+async def test_a_first_start_counts_the_cards_of_a_worker_that_has_only_just_joined(tmp_path, cards, monkeypatch):
+    async def list_peers(_):
+        return {"other": WorkerLoadReport(pools=[{}, {"capacity_bytes": 80 * GB}])}
+
+    cards()
+    monkeypatch.setattr(card_supply, "CHECK_S", HANG_TIMEOUT_S)
+    async with worker(tmp_path, many(tmp_path, "ab")) as running:
+        running.runtime.preparation.others._list_peers = list_peers
+        assert fraction(await ask(running, "a")) == 1
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])

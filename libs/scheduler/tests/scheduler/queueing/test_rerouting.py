@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB
 
+from roost.cluster.decision import PlacementRequest
 from roost.cluster.memory.pools import HOST, MemoryPool
 from roost.cluster.models.replicas import merged
 from roost.cluster.view import NEVER_S, ClusterView
@@ -35,6 +36,14 @@ class Sidecar:
         """Report this many requests waiting for the load of "a" on the own worker."""
         models = {"a": ModelStatus("a", ModelPhase.LOADING, GB if has_memory else 0, queued=queued, ready_in_s=ready_in_s)}
         return self._apply(Reported(replace(self._state(OWN, 0, {"a": queued}), models=models), is_streamed=True, stream=1))
+
+    def own_full(self, *, queued: int) -> list[RerouteEffect]:
+        """Report that a busy "b" fills the own worker's memory, for which this many requests for "a" wait."""
+        models = {"b": ModelStatus("b", ModelPhase.READY, GB, in_flight=1)}
+        if queued:
+            models["a"] = ModelStatus("a", ModelPhase.LOADING, 0, queued=queued, ready_in_s=4.0)
+        state = replace(self._state(OWN, 1, {"a": queued}), models=models, memory_capacity_bytes=3 * GB // 2, memory_used_bytes=GB)
+        return self._apply(Reported(state, is_streamed=True, stream=1))
 
     def own_replicas(self, *, overdue_s: float) -> list[RerouteEffect]:
         """Report a queue at the first replica of "a" on the own worker, and free slots at its second."""
@@ -148,6 +157,16 @@ def test_no_request_is_rerouted_to_the_free_slots_of_a_silent_server() -> None:
     sidecar = Sidecar()
     sidecar.other_silent()
     assert sidecar.own(a=3) == []
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_load_that_would_evict_a_first_replica_gives_way_only_to_a_holder_that_responds(is_silent):
+    sidecar = Sidecar()
+    sidecar.own_full(queued=0)
+    assert (sidecar.other_silent() if is_silent else sidecar.other(0, "a")) == []
+    for number in range(5):
+        sidecar.decider.placer.record_arrival(PlacementRequest(str(number), "b"), 0.2)
+    assert bool(sidecar.own_full(queued=3)) is not is_silent
 
 
 def test_the_worker_with_the_longest_queue_gets_a_single_free_slot_first() -> None:

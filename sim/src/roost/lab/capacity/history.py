@@ -205,7 +205,10 @@ def _storage(worker: WorkerState, events: Sequence[ModelEvent], weights: Mapping
     for wake in wakes:
         if wake.seconds and wake.model in weights:
             speed = weights[wake.model] / wake.seconds
-            (from_disk if speed < MIN_RAM_BYTES_PER_S and wake.seconds >= MIN_DISK_WAKE_S else from_ram).append(speed)
+            if speed >= MIN_RAM_BYTES_PER_S:
+                from_ram.append(speed)
+            elif wake.seconds >= MIN_DISK_WAKE_S:  # a shorter one is mostly fixed costs
+                from_disk.append(speed)
     physics = replace(
         mode.physics,
         ram_bytes_per_s=statistics.median(from_ram or [mode.physics.ram_bytes_per_s]),

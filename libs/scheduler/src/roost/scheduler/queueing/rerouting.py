@@ -133,7 +133,8 @@ class Rerouter:
         the load would evict a first replica. Requests that were routed before gossip showed an eviction cause such loads.
         """
         fleet, costs, _ = self._placer.plan_context
-        holder = next((each for each in fleet.ready_on(status.name).values() if each.node_id != own.node_id), None)
+        unfit = self._unfit_workers(status.name)
+        holder = next((each for each in fleet.ready_on(status.name).values() if each.node_id not in unfit), None)
         if holder is not None:
             victims = [each.model for each in costs.eviction.pending_victims(own) if each.model != status.name]
             if any(costs.claims.keeps_from_spare(model) for model in victims):
@@ -146,14 +147,13 @@ class Rerouter:
         gained_s = status.ready_in_s - self._tuning.reroute_load_margin * choice.cost.start_s
         return _Gain(gained_s, status.replica, status.queued, choice.candidate.node_id) if gained_s > 0 else None
 
-    def _choose_other_worker(self, model: str, now: float) -> Choice | None:
-        """Return the worker that the routing policy would pick for a new request for the model, if the local worker were excluded.
+    def _unfit_workers(self, model: str) -> frozenset[str]:
+        """Return the local worker, and those that fail on the model. They have free slots for that very reason."""
+        return frozenset([self._local_worker, *(each.node_id for each in self._placer.failures.failing_workers(model))])
 
-        A worker that fails on the model has free slots for that very reason. It is a last resort, which no queued request needs.
-        """
-        placer = self._placer
-        failing = [each.node_id for each in placer.failures.failing_workers(model)]
-        request = PlacementRequest("", model, excluded=frozenset([self._local_worker, *failing]))
+    def _choose_other_worker(self, model: str, now: float) -> Choice | None:
+        """Return the worker that the routing policy would pick for a new request for the model, among those that are not unfit."""
+        placer, request = self._placer, PlacementRequest("", model, excluded=self._unfit_workers(model))
         choice = placer.choose(exclude_skipped(request, placer.failures.skipped_workers(request, placer.fleet, now)))
         return choice if isinstance(choice, Choice) else None
 

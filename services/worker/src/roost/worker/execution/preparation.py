@@ -112,6 +112,9 @@ class PreflightChecks:
 class OtherWorkers(Protocol):
     """What the cluster's other workers hold, as far as a scheduler says in time."""
 
+    async def confirm_shortage(self) -> None:
+        """Have the recipes follow how many GPUs there are now, before a server starts on a part of one."""
+
     async def largest_cache(self, model: str) -> int:
         """Return the tokens of the largest KV cache that a model has there, or 0."""
 
@@ -171,6 +174,7 @@ class ModelPreparation:
             limit = longest_context(recipe.entry, recipe.facts, recipe.sizing)
             await self._check_length(spec.name, request, limit, lambda: self._must_load(spec.name))
         if spec.auto_size is not None:
+            await self.others.confirm_shortage()
             self._core.growth.record_peers(spec.name, await self.others.largest_cache(spec.name))
         if spec.has_adapters:
             await self.adapters.prepare_start(spec, adapter)

@@ -47,12 +47,27 @@ class CardSupply:
             self._wanted = wanted_cards(self._recipes.catalogue, machine) if is_sizable else 0
         lacking = max(0, self._wanted - (1 if machine.gpus is None else len(machine.gpus.whole_gpus(1))))
         # Beside a server that shares, a whole GPU may not be free, and schedulers plan its further replicas with its size.
-        is_sharing = any(recipe.spec.auto_size is not None for recipe in self._recipes.running.values())
-        has_spare_cards = lacking <= self._peer_cards and not is_sharing
+        has_spare_cards = lacking <= self._peer_cards and not self._is_sharing
         if self._wanted and has_spare_cards != machine.has_spare_cards:
             get_logger().info("server_sizing_changed", shares=not has_spare_cards, wanted_cards=self._wanted, peer_cards=self._peer_cards)
             self._recipes.set_machine(replace(machine, has_spare_cards=has_spare_cards))
         return lacking
+
+    @property
+    def _is_sharing(self) -> bool:
+        return any(recipe.spec.auto_size is not None for recipe in self._recipes.running.values())
+
+    async def confirm_shortage(self) -> None:
+        """Count the other workers' cards now, if the next start would be the first that shares. Later ones follow it."""
+        if (lacking := self.update()) and not self._is_sharing:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ASK_TIMEOUT_S):
+                    await self._count_peer_cards(lacking)
+
+    async def _count_peer_cards(self, lacking: int) -> None:
+        peers = await self._list_peers(GetClusterStateRequest(max_workers=min(MAX_PEERS, 2 * lacking + 1)))
+        self._peer_cards = peer_cards(peers.values(), self._recipes.catalogue, self._recipes.machine)
+        self.update()
 
     async def largest_cache(self, model: str) -> int:
         """Return the tokens of the largest KV cache that a model has on other workers, or 0."""
@@ -80,9 +95,7 @@ class CardSupply:
             if not lacking:
                 ask_s, asks_at = CHECK_S, 0.0
             elif time.monotonic() >= asks_at:
-                peers = await self._list_peers(GetClusterStateRequest(max_workers=min(MAX_PEERS, 2 * lacking + 1)))
-                self._peer_cards = peer_cards(peers.values(), self._recipes.catalogue, self._recipes.machine)
-                self.update()
+                await self._count_peer_cards(lacking)
                 ask_s = min(MAX_ASK_S, 1.5 * ask_s)
                 asks_at = time.monotonic() + ask_s
 
