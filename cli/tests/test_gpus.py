@@ -99,6 +99,7 @@ def test_a_start_from_a_spare_must_be_faster_and_give_the_same_text(changes, sev
 
 @pytest.mark.slow
 @pytest.mark.parametrize("can_fork", [True, False])
+@pytest.mark.sweep(1)
 def test_the_gpu_check_compares_a_plain_vllm_with_one_from_a_spare(roost_on, tmp_path, can_fork):
     gpus, vllm = StandInGpus(tmp_path / "gpus", [400 * MB], llama_cpp=False), StandInVllm(tmp_path / "vllm")
     (tmp_path / "models.toml").write_text(vllm.entry("a", 'options.env.VLLM_STAND_IN_TEXT = "the same"', size="200MB"))
@@ -115,6 +116,7 @@ def test_the_gpu_check_compares_a_plain_vllm_with_one_from_a_spare(roost_on, tmp
 @pytest.mark.parametrize(
     ("fault", "park", "move"), [(("Restore", ""), "on", "on"), (("Restore", "stay"), "on", "failed"), (("Lock", 999), "failed", "untested")]
 )
+@pytest.mark.sweep(1)
 def test_the_gpu_check_times_each_kind_of_wake_and_allows_moves_only_after_one_has_passed(
     roost_on, tmp_path, monkeypatch, fault, park, move
 ):

@@ -110,7 +110,7 @@ GPU, OWN = "docker-compose.gpu.yml", "examples/own-models.compose.yml"
 
 @pytest.mark.parametrize("more", [(), (OWN,), (GPU,), (OWN, GPU), (GPU, "examples/gpu-vllm.compose.yml")], ids="+".join)
 @pytest.mark.parametrize("spec", [GOSSIP, HYBRID, REPLICATED, SECURE, INIT, JOIN], ids=lambda spec: spec.file)
-@pytest.mark.sweep(7)
+@pytest.mark.sweep(3)
 def test_the_files_combine_on_an_ordinary_network_with_the_users_folder(engine: str, spec: StackSpec, more: tuple[str, ...]) -> None:
     settings = {"ROOST_ADVERTISE_HOST": "first.test", "ROOST_MODELS_FOLDER": "/data/my models", "ROOST_TAG": ""}
     services = read(Stack(spec, ports=list(range(19000, 19015)), overrides=more, settings=settings))

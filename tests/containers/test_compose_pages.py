@@ -125,6 +125,7 @@ def test_the_line_for_a_gpu_gives_one_worker_all_gpus(clone):
         clone.put_in_env("COMPOSE_FILE=docker-compose.yml")
 
 
+@pytest.mark.sweep(0)
 def test_an_opened_cluster_takes_its_key_sends_test_traffic_and_is_upgraded(clone):
     [memory], [opening] = texts_of(GUIDE, "Memory"), texts_of(GUIDE, "Open it to your network")
     [listen] = re.findall("Put `(.+?)` in `.env`, which", (DOCS / GUIDE).read_text())

@@ -63,6 +63,7 @@ def after(seconds: float) -> Callable[[], bool | None]:
     return lambda: time.monotonic() >= until or None
 
 
+@pytest.mark.sweep(0)
 def test_an_idle_cluster_shows_numbers_and_counts_nothing_twice(observed: Observed) -> None:
     eventually(after(SCRAPES_S), what="a window of scrapes")
     assert no_numbers(observed) == {}

@@ -40,7 +40,7 @@ def named(services: dict[str, Any], pattern: str) -> set[str]:
 
 @with_and_without_gpu
 @every_cluster
-@pytest.mark.sweep(5)
+@pytest.mark.sweep(2)
 def test_every_documented_setting_reaches_its_service_unless_the_start_explains_it(
     tmp_path: Path, spec: StackSpec, more: tuple[str, ...]
 ) -> None:

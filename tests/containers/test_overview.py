@@ -228,11 +228,13 @@ def test_the_overview_names_each_incident(engine, tmp_path):
 
 
 @pytest.mark.parametrize("title", STATS)
+@pytest.mark.sweep(0)
 def test_missing_data_is_never_green(title):
     panel = shipped_panel("overview", title)
     assert as_seen(panel, [[] for _ in panel["targets"]]) == [(panel["fieldConfig"]["defaults"]["noValue"], "plain")]
 
 
+@pytest.mark.sweep(0)
 def test_an_empty_cell_does_not_say_that_there_are_no_alerts():
     panel = shipped_panel("overview", "Firing alerts")
     alerts = [{"alertname": "RoostGatewayDown", "instance": "gateway-1"}, {"alertname": "RoostModelFailing", "model": "m"}]

@@ -138,6 +138,7 @@ async def test_callers_without_a_port_go_through_the_coordinator(site):
         await client.expire_model("small", keep_s=60)
 
 
+@pytest.mark.sweep(0)
 def test_a_worker_that_cannot_dial_out_gets_nothing_until_it_is_reached(site):
     """As in GPUStack #1902, where the state gave no reason."""
     site.coordinator()

@@ -64,6 +64,7 @@ def restart_coordinator(cluster):
 
 
 @pytest.mark.parametrize("comes_back_with", ["nothing", "backup"])
+@pytest.mark.sweep(1)
 async def test_the_first_command_works_when_only_workers_remember_the_last_term(etcd, make_cluster, simulated_models, comes_back_with):
     etcd.stop()
     shutil.copytree(etcd.folder / "data", etcd.folder / "backup")

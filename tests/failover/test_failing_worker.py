@@ -100,6 +100,7 @@ async def await_failure_report(client: TextClient, model: str) -> None:
 
 
 @pytest.mark.parametrize("plane", ["central", "gossip"])
+@pytest.mark.sweep(1)
 async def test_a_worker_that_cannot_load_is_tried_once_per_model_is_reported_and_is_reused_after_a_repair(
     plane: str, tmp_path: Path
 ) -> None:

@@ -68,6 +68,7 @@ def test_a_client_without_the_list_of_revocations_leaves_a_removed_machine_behin
     client.process.kill()  # or its worker would wait for it when it stops
 
 
+@pytest.mark.sweep(0)
 def test_an_answer_with_tools_outlasts_an_outage_and_a_far_worker_gets_a_request_once(network):
     hosts = {name: network.host(name, f"10.77.1.{11 + number}") for number, name in enumerate(("pc", "laptop"))}
     for host in hosts.values():
@@ -110,7 +111,7 @@ def test_machines_follow_their_new_addresses_without_a_token(network):
 
 
 @pytest.mark.parametrize("init_flags", ["", "--sidecars"])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_a_laptop_that_returns_from_behind_nat_is_called_directly_again(tmp_path, init_flags):
     with ExitStack() as cleanup:
         network = Network(tmp_path, cleanup, init_flags=init_flags)

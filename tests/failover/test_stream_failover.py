@@ -233,7 +233,7 @@ async def test_a_drained_worker_migrates_its_streams_after_its_grace_period(clus
         await callers.disturbed(drain, undisturbed)
 
 
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 async def test_workers_that_are_killed_while_streams_move_between_them_cost_no_caller_a_token(cluster: LocalCluster) -> None:
     """First the migration's source is killed, then a worker that has just resumed a stream."""
     async with TextClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):

@@ -238,6 +238,7 @@ def stand_in_for(group, version, kind):
 
 
 @pytest.mark.parametrize(("section", "workers"), [("Production", ["roost-worker", "roost-worker-h100"]), ("Kustomize", ["roost-worker"])])
+@pytest.mark.sweep(1)
 def test_the_manuals_commands_install_a_cluster(section, workers, tmp_path):
     page = "deploy/kubernetes.md"
     [(_, fleet)], [(_, commands)] = blocks_of(page, "Add models and GPUs"), blocks_of(page, section)

@@ -71,6 +71,7 @@ def test_a_file_that_only_a_worker_has_is_added_with_its_context_and_a_missing_o
 
 
 @pytest.mark.parametrize("edit", ["source=path:/outside.gguf", "size=2000GB"])
+@pytest.mark.sweep(1)
 def test_an_edit_that_no_worker_would_serve_needs_force(cluster, edit):
     cluster.admin("put", "model", "served", SIMULATED)
     cluster.roost("load", "served")

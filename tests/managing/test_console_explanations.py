@@ -10,6 +10,7 @@ from tiny_gguf import write_tiny_gguf
 pytestmark = [pytest.mark.slow, needs_xllamacpp, *IN_BROWSER]
 
 
+@pytest.mark.sweep(0)
 async def test_a_requests_details_name_the_message_that_changed(tmp_path):
     with serving(tmp_path, write_tiny_gguf(tmp_path / "m.gguf", trained=8192, only_words=True)) as served:
         for request_id, date in (("before", "da"), ("changed", "de")):

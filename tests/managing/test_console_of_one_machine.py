@@ -42,7 +42,7 @@ async def test_the_console_opens_on_the_loaded_models_and_no_page_speaks_of_a_cl
     served.complete("chat-7").raise_for_status()
     async with open_page(served.console) as page:
         await page.locator("#overview-memory").get_by_text("chat-7").wait_for()
-        assert "chat-7" in await page.locator("#overview-table tr:has(.state-loaded) th").all_inner_texts()
+        await page.locator("#overview-table tr:has(.state-loaded) th").get_by_text("chat-7").wait_for()
         await page.get_by_role("link", name="All 9 models").wait_for()
         await check(page)
         shown = {"models": ".state-loaded", "model/chat-7": "#model-applied-facts dd", "history": "#past-table button"}
@@ -88,6 +88,7 @@ async def test_the_playground_offers_chat_models_and_samples_as_the_model_does(s
 
 
 @pytest.mark.parametrize("fields", [{"model": MARKUP}, {"messages": [{"role": "user", "content": "ba " * 9000}]}], ids=["roost", "server"])
+@pytest.mark.sweep(1)
 async def test_a_failed_request_shows_the_error_that_its_client_got(served, fields):
     body = {"model": "chat-2", "messages": [{"role": "user", "content": "ba"}]} | fields
     response = served.http.post("/chat/completions", json=body)
@@ -122,6 +123,7 @@ async def test_a_found_models_form_shows_an_error_at_its_field_saves_and_resets(
         assert await field.input_value() == ""
 
 
+@pytest.mark.sweep(0)
 async def test_removing_a_downloaded_model_says_what_that_freed(served):
     name = "org/Tiny-GGUF:Q8_0"
     async with open_page(f"{served.console}#models", is_refused=True) as page:

@@ -143,6 +143,7 @@ def test_no_acknowledged_write_is_lost_when_the_leader_changes(tmp_path, postgre
         assert set(leaders) == set(replicas)
 
 
+@pytest.mark.sweep(1)
 def test_a_backup_restores_into_any_database_and_reaches_the_gateways(tmp_path, database):
     (tmp_path / "old").mkdir()
     with managed_cluster(tmp_path / "old") as old:

@@ -23,6 +23,7 @@ def size_in(table, model):
     return words[unit - 1 : unit + 1]
 
 
+@pytest.mark.sweep(0)
 def test_every_command_gives_the_same_size_once_a_server_has_been_measured(tmp_path, monkeypatch):
     vllm = StandInVllm(tmp_path / "vllm")
     builtin = builtin_catalogue()

@@ -66,7 +66,7 @@ def begin(cluster, key, request_id, path="/v1/chat/completions", body=ENDLESS, p
         ("/api/chat", {"model": "slow", "messages": ENDLESS["messages"], "options": {"num_predict": 100_000}}),
     ],
 )
-@pytest.mark.sweep(4)
+@pytest.mark.sweep(2)
 def test_a_cancelled_client_gets_an_error_in_its_format_and_no_worker_goes_on(cluster, path, body, is_stream):
     call = begin(cluster, "ada", "one", path, body | {"stream": is_stream})
     [row] = cluster.roost_json("requests", "--running")["requests"]

@@ -22,22 +22,21 @@ def play(first, last):
     return runs
 
 
-@pytest.mark.sweep(3)
-@pytest.mark.parametrize("first", range(1, 101, 4))
+@pytest.mark.parametrize("first", range(1, 101, 2))
 @pytest.mark.sweep(1)
 def test_no_seed_breaks_a_rule(first):
-    runs = play(first, first + 3)
+    runs = play(first, first + 1)
     assert {run["seed"]: run["violations"] for run in runs if run["violations"]} == {}
     assert all(run["calls"] > 20 for run in runs)
 
 
-@pytest.mark.sweep(1)
 @pytest.mark.parametrize("seed", [1])
 @pytest.mark.sweep(0)
 def test_a_seed_repeats_exactly(seed):
     assert play(seed, seed) == play(seed, seed)
 
 
+@pytest.mark.sweep(0)
 def test_a_gateway_that_loses_its_hub_still_waits_for_those_that_were_away():
     """In this seed the others' links are reset, and during a lookup the gateway's own."""
     assert play(2232, 2232)[0]["violations"] == []

@@ -22,6 +22,7 @@ runpy.run_module(package, run_name="__main__")
 
 @pytest.mark.parametrize("service", ["coordinator", "worker", "gossip", "gateway"])
 @pytest.mark.slow
+@pytest.mark.sweep(2)
 def test_a_hangup_does_not_kill_a_starting_service(service: str) -> None:
     ended = subprocess.run([sys.executable, "-c", HUNG_UP_WHILE_IMPORTING, f"roost.{service}"], capture_output=True, text=True, check=False)
     assert (ended.returncode, ended.stderr) == (0, "")

@@ -18,7 +18,7 @@ A_LETTER = 400  # as the end token, so that answers end
 
 
 @pytest.mark.parametrize("agent", [pytest.param(each, marks=needs(each.__name__)) for each in (codex, opencode)])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_an_agents_first_request_is_answered(agent, tmp_path):
     file = write_tiny_gguf(tmp_path / "m.gguf", blocks=1, trained=32_768, chat_template=TEMPLATE, end_token=A_LETTER)
     (project := tmp_path / "project").mkdir()

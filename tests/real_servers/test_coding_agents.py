@@ -155,6 +155,7 @@ class LongTask:
     ],
     ids=["codex", "claude", "claude learns the context from the error", "opencode"],
 )
+@pytest.mark.sweep(2)
 def test_an_agent_finishes_a_task_that_outgrows_the_context(running, tmp_path, agent, context_tokens, read):
     server, url = running
     server.script = task = LongTask(tmp_path, context_tokens, read)
@@ -165,6 +166,7 @@ def test_an_agent_finishes_a_task_that_outgrows_the_context(running, tmp_path, a
 
 
 @needs("codex", "opencode")
+@pytest.mark.sweep(0)
 def test_two_agents_with_memory_for_one_model_each_keep_it_through_their_tool_calls(tmp_path):
     agents = {"a": codex, "b": opencode}
     with scripted_server() as for_codex, scripted_server() as for_opencode, ThreadPoolExecutor() as pool:

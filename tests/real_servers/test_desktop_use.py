@@ -48,6 +48,7 @@ def downloads(folder):
 
 
 @needs("ollama")
+@pytest.mark.sweep(0)
 def test_a_user_of_ollama_lists_changes_pulls_and_removes_models(tmp_path):
     def command(*words, host=None, code=0):
         environment = server.environment | ({"OLLAMA_HOST": host.root} if host else {})
@@ -224,6 +225,7 @@ def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_i
         assert [served.complete(name, Authorization=f"Bearer {key}").status_code for name in ("TERN", "gull")] == [200, 403]
 
 
+@pytest.mark.sweep(0)
 def test_a_removed_models_download_is_deleted_after_a_response_that_outlasts_the_command(tmp_path):
     name = "org/m-GGUF:Q8_0"
     with stub_hub() as hub:
@@ -238,6 +240,7 @@ def test_a_removed_models_download_is_deleted_after_a_response_that_outlasts_the
             eventually(lambda: not downloads(tmp_path))
 
 
+@pytest.mark.sweep(0)
 def test_a_removed_models_download_is_deleted_although_its_name_returns_with_another_file(tmp_path):
     with stub_hub() as hub:
         for name, trained in (("old", 131_072), ("new", 4096)):
@@ -256,6 +259,7 @@ def test_a_removed_models_download_is_deleted_although_its_name_returns_with_ano
             assert "m" in {name.removesuffix(":latest") for name in loaded(served)}
 
 
+@pytest.mark.sweep(0)
 def test_a_file_loses_a_model_with_its_download_but_not_through_a_variants_name(tmp_path):
     def roost(*words):
         done = subprocess.run([*ROOST, *words], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)

@@ -102,7 +102,7 @@ def sampling(measure):
         pytest.param((*CHATS, "whisper", "iris"), id="with-transformers-and-mlserver", marks=needs("transformers", "mlserver")),
     ],
 )
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_models_swap_on_demand_and_their_real_memory_stays_within_the_budget(models, files, server, tmp_path):
     catalogue = example("llama-cpp", {"hf:HuggingFaceTB/SmolLM2-135M-Instruct": f"path:{files / 'smollm2.gguf'}"})
     catalogue += example("ollama", {"http://127.0.0.1:11434": server.url})

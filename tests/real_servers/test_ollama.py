@@ -162,6 +162,7 @@ def test_an_adopted_ollama_needs_no_catalogue_and_a_later_model_appears(server, 
 
 
 @pytest.mark.parametrize(("keep_alive", "least"), [("2h", timedelta(hours=1)), (-1, timedelta(days=36_500))])
+@pytest.mark.sweep(1)
 def test_an_adopted_ollama_keeps_a_model_that_it_had_for_as_long_as_it_would_have(server, tmp_path, keep_alive, least):
     server.post("/api/generate", model=CHAT, keep_alive=keep_alive)
     with example_cluster(tmp_path, "", "--adopt", server.url) as roost:

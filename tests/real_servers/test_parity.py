@@ -151,6 +151,7 @@ def plain(tmp_path):
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.e2e] if name == "dense" else []) for name in GENERATORS])
+@pytest.mark.sweep(3)
 def test_a_tiny_model_generates_the_same(roost, models, plain, name):
     requests = requests_to_generate("what is the capital", words(400))
     if name == "thinking-coder":
@@ -162,8 +163,8 @@ def test_a_tiny_model_generates_the_same(roost, models, plain, name):
     assert ok(roost.chat(name))["choices"]
 
 
-@pytest.mark.sweep(1)
 @pytest.mark.parametrize("kind", ["hybrid", "dense", "sliding-window"])
+@pytest.mark.sweep(0)
 def test_long_and_overlapping_answers_are_those_that_llama_cpp_gives_one_at_a_time(tmp_path, plain, kind):
     """The answers do not fit the cache together, so each is paused."""
     file = TINY_KINDS[kind](tmp_path / "m.gguf", trained=2048, only_words=True)
@@ -201,6 +202,7 @@ def test_a_sliding_window_model_reuses_its_system_prompt_after_a_long_chat_as_ll
 
 
 @pytest.mark.parametrize("name", ["dense", "own-sampling"])
+@pytest.mark.sweep(1)
 def test_more_choices_than_slots_sample_as_single_requests_do(tmp_path, models, plain, name):
     file = models / f"{name}.gguf"
     entry = f'[models.m]\nsource = "path:{file}"\n{EXACT_OPTIONS}'

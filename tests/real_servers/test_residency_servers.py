@@ -109,6 +109,7 @@ class TestWithMemoryForOneModel:
         ok(subject.request(roost, subject.models[0]))
 
 
+@pytest.mark.sweep(1)
 def test_an_adopted_server_needs_no_catalogue(subject, tmp_path):
     with example_cluster(tmp_path, "", "--adopt", subject.url) as roost:
         assert set(roost.sizes()) == {*subject.models, "broken"}
@@ -121,6 +122,7 @@ def test_an_adopted_server_needs_no_catalogue(subject, tmp_path):
 
 
 @pytest.mark.parametrize("is_evicted", [False, True])
+@pytest.mark.sweep(2)
 def test_an_adopted_server_is_left_with_the_models_that_it_had(subject, tmp_path, is_evicted):
     found, other = subject.models
     subject.load(found)

@@ -54,6 +54,7 @@ def test_drafts_are_made_and_change_no_text(roost, model):
 
 
 @pytest.mark.parametrize("is_unloaded", [True, False])
+@pytest.mark.sweep(1)
 def test_a_restored_conversation_continues_with_a_draft_model_that_has_seen_its_end(roost, is_unloaded):
     """The model is its own draft model, and has one slot."""
     prompt = ("bacadafa" if is_unloaded else "gahajaka") * 300

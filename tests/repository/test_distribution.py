@@ -210,6 +210,7 @@ def starts_a_cluster_that_serves(roost: Path, folder: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3 * INSTALL_S + UP_S)
 @pytest.mark.skipif(not Path(sys.executable).with_name("uv").exists(), reason="needs uv, which `make setup` installs")
+@pytest.mark.sweep(0)
 def test_a_uv_tool_prints_commands_that_add_its_extras_and_call_it_with_the_openai_client(wheel: Path, tmp_path: Path) -> None:
     folders = {"UV_TOOL_DIR": str(tmp_path / "tools"), "UV_TOOL_BIN_DIR": str(tmp_path / "bin")}
     choices = {"UV_PYTHON": sys.executable, "UV_CONSTRAINT": str(ROOT / "constraints.txt")}

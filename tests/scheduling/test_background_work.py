@@ -34,6 +34,7 @@ def text_of(response, *, is_stream):
 
 @needs_xllamacpp
 @pytest.mark.parametrize("is_stream", [False, True])
+@pytest.mark.sweep(1)
 def test_a_response_that_was_stopped_three_times_equals_an_undisturbed_one(tmp_path, is_stream):
     write_tiny_gguf(tmp_path / "tiny.gguf", trained=4096, only_words=True)
     catalogue = f'[models.tiny]\nsource = "path:{tmp_path}/tiny.gguf"\nlimits = {{ parallel = 1, context_tokens = 4096 }}\n'

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("plane", ["coordinator", "gossip"])
+@pytest.mark.sweep(1)
 def test_a_scheduler_uses_the_presets_start_time_until_one_is_measured_even_before_a_restart(make_cluster, tmp_path, plane):
     models, command = tmp_path / "models.toml", json.dumps([sys.executable, "-I", "-S", STAND_IN, "{port}"])
     models.write_text(f'[models.a]\npreset = "vllm"\ncommand = {command}\nsize = "100MB"\n')

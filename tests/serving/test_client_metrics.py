@@ -118,6 +118,7 @@ def test_a_callers_mistakes_count_once_and_not_as_failures(measured):
     assert measured.total("roost_gateway_model_requests_total", outcome="failed") == failed
 
 
+@pytest.mark.sweep(1)
 def test_the_wait_of_a_client_that_gives_up_is_recorded(measured):
     waits = measured.total("roost_gateway_tenant_wait_seconds_count")
     body = json.dumps({"model": "m", "messages": HELLO}).encode()

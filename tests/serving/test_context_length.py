@@ -57,6 +57,7 @@ def resident(roost):
         ),
     ],
 )
+@pytest.mark.sweep(1)
 def test_prompts_are_served_up_to_the_training_length(file, tmp_path, keys):
     with example_cluster(tmp_path, entry(file, keys=keys), "--memory", "2GB") as roost:
         assert eventually(lambda: listed(roost)) == TRAINED

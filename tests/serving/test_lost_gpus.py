@@ -29,6 +29,7 @@ def until(holds):
 
 
 @pytest.mark.parametrize("mode", ["coordinator", "gossip"])
+@pytest.mark.sweep(1)
 def test_the_cpu_answers_until_a_worker_with_a_gpu_joins(tmp_path, monkeypatch, mode):
     gpus = {name: StandInGpus(tmp_path / f"gpus-{name}", [SMALL_CARD], context_bytes=2 * MB) for name in ("w1", "w2")}
     (tmp_path / "models.toml").write_text(llama("m", tmp_path, 8))

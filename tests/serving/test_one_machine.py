@@ -206,6 +206,7 @@ def test_commands_name_no_worker(served):
         assert CLUSTER_WORDS.findall(text) == [], text
 
 
+@pytest.mark.sweep(0)
 def test_the_errors_of_a_server_that_keeps_failing_name_no_worker(tmp_path):
     (tmp_path / "server.py").write_text(FAILING_SERVER)
     (tmp_path / "models.toml").write_text(f'[models.m]\ncommand = ["{sys.executable}", "{tmp_path}/server.py", "{{port}}"]\nsize = "1MB"\n')
@@ -217,7 +218,7 @@ def test_the_errors_of_a_server_that_keeps_failing_name_no_worker(tmp_path):
 
 
 @pytest.mark.parametrize("finisher", ["request", "pull", "serve"])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_a_killed_pull_lists_nothing_and_what_finishes_it_lists_its_model_for_good(tmp_path, finisher):
     content = write_tiny_gguf(tmp_path / "whole.gguf", blocks=40).read_bytes()
     name = "org/m-GGUF:Q8_0"
@@ -262,6 +263,7 @@ def test_the_terminal_shows_the_download_that_a_request_waits_for(served):
         assert response.result().is_success
 
 
+@pytest.mark.sweep(0)
 def test_a_terminal_that_takes_no_output_does_not_block_a_downloads_progress():
     with subprocess.Popen([sys.executable, "-c", DOWNLOAD_WITH_LONG_NAME], stderr=subprocess.PIPE) as process:
         try:

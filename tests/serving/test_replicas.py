@@ -109,6 +109,7 @@ def test_conversations_keep_to_their_replicas_and_survive_the_loss_of_one(tmp_pa
     assert not gpus.failures()
 
 
+@pytest.mark.sweep(0)
 def test_commands_count_and_show_the_replicas_of_a_model_that_must_be_downloaded(tmp_path, monkeypatch):
     gpus = StandInGpus(tmp_path / "gpus", [CARD] * 2).install(monkeypatch)
     file = write_tiny_gguf(tmp_path / "m.gguf")

@@ -67,6 +67,7 @@ def test_a_stream_whose_text_may_end_inside_a_token_is_rerun(server, http, stop,
 
 
 @pytest.mark.parametrize("path", [CHAT, RESPONSES, MESSAGES, "/api/chat"])
+@pytest.mark.sweep(2)
 def test_a_waiting_stream_is_kept_alive_and_names_no_worker(server, http, path):
     released = threading.Event()
 

@@ -164,6 +164,7 @@ def verdicts(cluster, name):
 
 
 @pytest.mark.parametrize("ollama", ["loopback"], indirect=True)
+@pytest.mark.sweep(0)
 def test_only_the_owner_is_said_to_serve_a_model_and_a_change_can_hand_the_server_over(cluster, ollama, start):
     cluster.kill("coordinator")
     cluster.models_file.write_text("")  # or else its models would keep the server with its first owner

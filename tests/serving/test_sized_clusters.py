@@ -59,6 +59,7 @@ def two_workers(folder, monkeypatch, plane, names):
 
 
 @pytest.mark.parametrize("plane", ["central", "gossip"])
+@pytest.mark.sweep(1)
 def test_models_take_whole_cards_if_the_cluster_has_one_for_each(tmp_path, monkeypatch, plane):
     with two_workers(tmp_path, monkeypatch, plane, "ab") as (cluster, http):
         eventually(lambda: all("server_sizing_changed" in cluster.log(each) for each in cluster.workers))
@@ -66,7 +67,7 @@ def test_models_take_whole_cards_if_the_cluster_has_one_for_each(tmp_path, monke
 
 
 @pytest.mark.parametrize("plane", ["central", "gossip", "older"])
-@pytest.mark.sweep(2)
+@pytest.mark.sweep(1)
 def test_more_models_than_cards_stay_loaded_and_grow_for_any_request(tmp_path, monkeypatch, plane):
     with two_workers(tmp_path, monkeypatch, plane, "abcdefgh") as (_, http):
         first = [ask(http, name) for name in "abc"]

@@ -199,6 +199,7 @@ def crowded_server() -> WorkerState:
 
 
 @pytest.mark.parametrize("width", [1280, 390])
+@pytest.mark.sweep(1)
 async def test_each_of_30_models_on_8_cards_has_a_whole_label(width: int, tmp_path: Path) -> None:
     shell = decider()
     shell.handle_event(Reported(crowded_server(), is_streamed=True, stream=1))
@@ -257,6 +258,7 @@ SIMILAR = [
 
 
 @pytest.mark.parametrize("width", [1440, 390])
+@pytest.mark.sweep(1)
 async def test_similar_model_names_keep_what_differs_and_request_ids_stay_on_one_line(width: int, tmp_path: Path) -> None:
     options = {"viewport": {"width": width, "height": 900}}
     async with (

@@ -106,6 +106,7 @@ async def test_a_page_of_another_origin_cannot_run_a_prompt(cluster, running):
         await page.locator("#request-list li").first.wait_for()
 
 
+@pytest.mark.sweep(0)
 async def test_the_console_that_roost_up_prints_leads_to_a_working_playground(tmp_path):
     base = free_ports(90)
     ports = [f"--coordinator-port={base}", f"--base-worker-port={base}", f"--base-metrics-port={base + 5}"]

@@ -229,6 +229,7 @@ def test_ten_percent_packet_loss_causes_no_false_death() -> None:
 
 
 @pytest.mark.parametrize("clusters", [5, pytest.param(20, marks=[pytest.mark.slow, pytest.mark.theory])])
+@pytest.mark.sweep(0)
 def test_a_third_of_packets_lost_causes_no_false_death_in_a_small_cluster(clusters: int) -> None:
     assert heavy_loss(4, clusters, 0)["declared_dead"] == 0
 

@@ -60,6 +60,7 @@ def history(asks, workers):
 
 
 @pytest.mark.slow
+@pytest.mark.sweep(0)
 def test_it_predicts_what_another_worker_and_more_traffic_change():
     one, two = history(chats(), 1), history(chats(), 2)
     assert one.real.mean_wait_s > 2 * two.real.mean_wait_s > 0

@@ -45,6 +45,7 @@ def test_agents_that_write_their_tool_calls_as_text_are_learned(plane):
 @pytest.mark.parametrize("plane", PLANES)
 @pytest.mark.parametrize("calls_tools", [True, False])
 @pytest.mark.parametrize("agents", [2, 3])
+@pytest.mark.sweep(4)
 def test_an_endless_loop_keeps_each_other_model_waiting_for_one_turn(plane, calls_tools, agents):
     run = cluster(agents, steps=45, calls_tools=calls_tools, plane=plane).run(duration_s=5.0)
     turn_s = LOAD_S + DEFAULT_TUNING.turn_loads * LOAD_S + STEP_S

@@ -76,6 +76,7 @@ def test_a_shuffled_sweep_loads_each_model_once(plane):
 @pytest.mark.slow
 @planes
 @pytest.mark.parametrize(("workers", "models"), [(1, 6), (4, 1), (4, 6)])
+@pytest.mark.sweep(3)
 def test_an_idle_cluster_finishes_a_sweep_about_as_soon_as_in_the_foreground(plane, workers, models):
     def end_s(**fields):
         asks = sweep(400, range(models), service_s=(0.5, 2), **fields)

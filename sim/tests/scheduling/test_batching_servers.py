@@ -44,6 +44,7 @@ def step_s(result):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plane", PLANES)
+@pytest.mark.sweep(1)
 def test_an_empty_cluster_spreads_the_model_and_keeps_conversations_in_their_caches(plane):
     empty, loaded = (run(agents(12), 4, warm=warm, plane=plane) for warm in (False, True))
     served = Counter(empty.ledger.worker[number] for number in late(empty))
@@ -68,6 +69,7 @@ def test_a_fast_worker_gets_its_share():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plane", PLANES)
+@pytest.mark.sweep(1)
 def test_machines_follow_the_demand_of_several_models_and_then_stay(plane):
     trace = agents(16, models=("a", "a", "a", "b"))
     result = run(trace, 6, duration_s=1800, models=named_models(("a", "b"), 64), cache_models=1, warm=False, plane=plane)

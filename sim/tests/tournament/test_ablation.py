@@ -14,7 +14,7 @@ CASES = {case.kind: case for case in random_cases(len(KINDS), 3, max_requests=20
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.slow
-@pytest.mark.sweep(2)
+@pytest.mark.sweep(1)
 def test_disabling_the_rules_that_never_fired_changes_nothing(kind):
     default = CASES[kind].score()
     assert CASES[kind].score(frozenset(RULES).difference(default.fired)) == default

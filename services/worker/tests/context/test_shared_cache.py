@@ -280,7 +280,7 @@ async def test_a_response_that_cannot_be_streamed_is_rerun_with_a_higher_limit(t
 
 @pytest.mark.parametrize("is_stream", [False, True])
 @pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ("hybrid", ""), ON_PRESET])
-@pytest.mark.sweep(3)
+@pytest.mark.sweep(1)
 async def test_a_response_that_reaches_the_end_of_the_cache_goes_on_in_a_larger_one(tmp_path, monkeypatch, kind, keys, is_stream):
     monkeypatch.setattr(options, "MAX_START_TOKENS", 4096)
     async with serving(tmp_path, kind, keys, trained=16_384) as running:

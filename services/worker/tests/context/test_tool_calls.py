@@ -245,6 +245,7 @@ async def endless_call(running, meter):
 
 @needs_meter
 @pytest.mark.parametrize("memory", ["2GB", "shared:2GB"])
+@pytest.mark.sweep(1)
 async def test_agents_that_start_during_a_call_get_one_restart_after_it_and_keep_nobody_out(tmp_path, meter, patient, memory):
     async with serving(tmp_path, SHORT_START, memory=memory, trained=8192) as running:
         with capture_logs() as logs:
@@ -408,6 +409,7 @@ async def test_agents_whose_calls_do_not_fit_together_all_get_them_whole(tmp_pat
     ],
     ids=["a call", "a forced call", "a budget that ends", "an ample budget"],
 )
+@pytest.mark.sweep(2)
 async def test_a_paused_answer_with_reasoning_is_the_one_that_was_not_paused(tmp_path, monkeypatch, pieces, fields):
     async with serving(tmp_path, pieces) as running:
         whole = await Chat(running, **fields).answer()

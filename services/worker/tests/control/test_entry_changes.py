@@ -164,6 +164,7 @@ async def test_a_removed_model_is_not_kept_although_its_last_change_has_failed(t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.sweep(4)
 async def test_once_it_is_quiet_every_loaded_model_has_the_recipe_of_its_entry_or_a_reported_failure(tmp_path, seed):
     async def request(name, words):
         with suppress(UnknownModel, ModelLoadFailed):  # it was removed, or had no working settings when it broke

@@ -159,6 +159,7 @@ async def test_a_model_with_checkpoints_rewinds_to_near_any_message(tmp_path, ki
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.sweep(1)
 async def test_random_agent_work_gives_the_answers_of_a_fresh_prefill_and_keeps_tenants_apart(tmp_path, kind):
     rng, chats, checked = random.Random(kind), {"a": [], "b": []}, []
 

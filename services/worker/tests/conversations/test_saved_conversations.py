@@ -167,7 +167,7 @@ UNROUNDED_PRESET = f'{PRESET}\nargs = ["-ctk", "f32", "-ctv", "f32", "--flash-at
         pytest.param("sliding-window", UNROUNDED_PRESET % ', "--swa-full"', marks=ENGINES[1].marks, id="preset with full windows"),
     ],
 )
-@pytest.mark.sweep(3)
+@pytest.mark.sweep(1)
 async def test_a_restored_turn_equals_a_fresh_prefill(tmp_path, monkeypatch, kind, keys):
     monkeypatch.setattr(store, "MAX_USELESS_RESTORES", 100)
     reused = {}
@@ -245,7 +245,7 @@ async def test_the_workers_own_copying_is_not_the_servers_silence(tmp_path, slow
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize("keys", ["", pytest.param(f"{PRESET}\noptions.check_timeout_s = 2", marks=ENGINES[1].marks, id="preset")])
-@pytest.mark.sweep(2)
+@pytest.mark.sweep(1)
 async def test_a_server_that_waits_for_its_disk_is_not_hung(tmp_path, monkeypatch, keys, is_cancelled):
     """A named pipe makes the server block without using the CPU. It cannot seek in one, so the restore then fails."""
     restore, pipes = slot_calls.SlotCalls.restore, []

@@ -39,6 +39,7 @@ def set_load_s(running, seconds, *models):
         running.runtime.core.times.set_load_s(model, seconds)
 
 
+@pytest.mark.sweep(0)
 async def test_idle_models_leave_a_gpu_that_another_program_fills_one_at_a_time_but_a_pinned_one_stays(tmp_path, server_gpus):
     gpus = server_gpus(CARD)
     async with gpu_worker(tmp_path, "".join(server(name, tmp_path, 15) for name in ("pinned", "old", "new"))) as running:

@@ -65,6 +65,7 @@ def lacking(running):
 
 
 @pytest.mark.parametrize(("loss", "remedy"), [*WITH_MESSAGES.values(), (SILENT, "reboot")], ids=[*WITH_MESSAGES, "silent"])
+@pytest.mark.sweep(3)
 async def test_a_model_answers_from_ram_after_a_loss_and_returns_with_the_gpu(tmp_path, install_gpus, loss, remedy):
     gpus = install_gpus(SMALL_CARD, context_bytes=2 * MB)
     with capture_logs() as logs:
@@ -88,6 +89,7 @@ async def test_a_model_answers_from_ram_after_a_loss_and_returns_with_the_gpu(tm
 
 
 @pytest.mark.parametrize(("loss", "remedy"), WITH_MESSAGES.values(), ids=WITH_MESSAGES)
+@pytest.mark.sweep(2)
 async def test_a_worker_that_starts_after_the_loss_says_so_and_notices_its_end(tmp_path, install_gpus, loss, remedy):
     gpus = install_gpus(SMALL_CARD, context_bytes=2 * MB)
     gpus.lose(**loss)
@@ -142,6 +144,7 @@ async def test_a_model_on_the_card_keeps_its_process_and_its_memory_through_the_
 
 @pytest.mark.parametrize("is_lost_at_start", [False, True])
 @pytest.mark.parametrize("loss", [SUSPEND, OFF_THE_BUS, NO_CONTEXT], ids=["unopenable", "off-the-bus", "no-context"])
+@pytest.mark.sweep(3)
 async def test_the_card_that_is_left_gets_the_models(tmp_path, install_gpus, loss, is_lost_at_start):
     gpus = install_gpus(SMALL_CARD, SMALL_CARD, context_bytes=2 * MB)
     if is_lost_at_start:

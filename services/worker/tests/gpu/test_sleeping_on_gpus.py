@@ -56,6 +56,7 @@ async def test_an_evicted_server_sleeps_and_wakes_with_its_memory_counted(tmp_pa
 
 
 @pytest.mark.parametrize("route", ["/sleep", "/wake_up"])
+@pytest.mark.sweep(3)
 async def test_a_server_that_fails_to_sleep_or_wake_is_replaced_without_a_failed_request(tmp_path, gpus, route):
     async with gpu_worker(tmp_path, sleepers(tmp_path, more=f'args = ["refuse={route}"]')) as running:
         first, _, second = [await pid_of(running, model) for model in "aba"]

@@ -58,6 +58,7 @@ def test_the_plugin_notices_every_change_and_restores_every_byte(tmp_path):
 
 
 @pytest.mark.parametrize("site", [NEWEST_SITE, OLDER_SITE], ids=["newest", "older"])
+@pytest.mark.sweep(1)
 async def test_weights_are_written_once_without_prompts_and_every_kind_of_wake_gives_the_same_text(tmp_path, gpus, load, site):
     server = WeightsServer(tmp_path, "a", site)
     model = await load(server, 'options.env.VLLM_PLUGINS = "another"')

@@ -127,6 +127,7 @@ async def test_a_new_checksum_gets_the_replaced_file_and_not_a_peers_old_copy(hu
 
 
 @pytest.mark.parametrize("on_hub", ["same", "newer", "gone"])
+@pytest.mark.sweep(1)
 async def test_a_slow_peer_is_left_for_a_faster_hub_if_that_has_the_same_file(hub, catalogue, tmp_path, monkeypatch, on_hub):
     monkeypatch.setattr(receiving, "MEASURE_S", math.inf)
     monkeypatch.setattr(SourceRates, "is_measured", lambda *_: True)

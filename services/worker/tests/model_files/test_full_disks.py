@@ -63,6 +63,7 @@ def test_only_unnamed_downloads_give_way_the_oldest_first_and_only_if_that_helps
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cache", ["models/hf", "elsewhere"])
+@pytest.mark.sweep(1)
 def test_a_servers_weights_give_way_only_in_a_cache_that_roost_owns(tmp_path, monkeypatch, cache):
     folder = tmp_path / "models"
     folder.mkdir()

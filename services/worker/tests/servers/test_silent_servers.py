@@ -70,6 +70,7 @@ def ask(request):
 
 
 @pytest.mark.parametrize("prompt", ["freeze", "freeze midway"])
+@pytest.mark.sweep(2)
 async def test_a_stream_leaves_a_frozen_server_which_is_then_replaced(ask, tmp_path, prompt):
     async with worker_with(tmp_path, stand_in("a", tmp_path, "owner=vllm", more=QUICK_CHECKS)) as running:
         await ask(running, "hello", may_move=False)
@@ -81,6 +82,7 @@ async def test_a_stream_leaves_a_frozen_server_which_is_then_replaced(ask, tmp_p
 
 
 @pytest.mark.parametrize("prompt", ["freeze", "freeze midway"])
+@pytest.mark.sweep(2)
 async def test_a_stream_leaves_a_frozen_server_without_waiting_for_its_restart(ask, tmp_path, prompt):
     async with worker_with(tmp_path, stand_in("a", tmp_path, "owner=vllm", more="options.check_timeout_s = 20")) as running:
         with pytest.raises(HandedOver):
@@ -110,7 +112,7 @@ async def test_the_headers_that_a_frozen_server_sends_to_new_requests_do_not_hid
 
 @pytest.mark.parametrize("kind", ["started", "url"])
 @pytest.mark.parametrize(("ask", "is_stream"), [(forward, True), (forward, False), (generate, True)])
-@pytest.mark.sweep(3)
+@pytest.mark.sweep(1)
 async def test_a_long_prefill_stalls_neither_itself_nor_the_streams_that_it_holds_up(ask, tmp_path, kind, is_stream):
     async with serving(tmp_path, kind) as running:
         long_prompt = "word " * 30_000
@@ -133,6 +135,7 @@ async def test_a_response_that_is_not_streamed_may_take_longer_than_a_gap_in_a_s
         assert await forward(running, "wait=3", is_stream=False)
 
 
+@pytest.mark.sweep(1)
 async def test_a_started_server_that_waits_for_another_machine_is_not_frozen(ask, tmp_path):
     async with worker_with(tmp_path, stand_in("a", tmp_path, more="options.check_timeout_s = 6")) as running:
         assert await ask(running, "wait=9", is_stream=ask is generate, may_move=False)

@@ -191,6 +191,7 @@ async def test_a_vllm_that_cannot_have_a_spare_starts_plainly_and_is_reported_on
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["fork_fails", "fork_hangs", "fork_spins"])
+@pytest.mark.sweep(1)
 async def test_a_model_that_cannot_fork_fails_no_request_and_is_remembered_until_a_reload(vllm, fault, monkeypatch):
     with capture_logs() as logs:
         async with swapping(vllm) as running:

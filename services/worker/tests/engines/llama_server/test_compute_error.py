@@ -37,6 +37,7 @@ int ggml_backend_sched_graph_compute_async(void *scheduler, void *graph) {
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs LD_PRELOAD")
 @pytest.mark.parametrize("keys", ["", pytest.param('preset = "llama.cpp"', marks=needs("llama-server"))], ids=["built in", "preset"])
+@pytest.mark.sweep(1)
 def test_a_compute_error_restarts_the_model_and_fails_no_request(tmp_path, monkeypatch, keys):
     flag, library = tmp_path / "flag", tmp_path / "breaker.so"
     subprocess.run(["cc", "-shared", "-fPIC", f'-DFLAG="{flag}"', "-o", library, "-xc", "-", "-ldl"], input=BREAKER, text=True, check=True)

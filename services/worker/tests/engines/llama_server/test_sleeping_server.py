@@ -47,6 +47,7 @@ def test_the_limit_is_generous_until_a_batch_is_measured_and_then_follows_it():
 @ON_LINUX
 @pytest.mark.slow
 @pytest.mark.parametrize("is_preset", [False, True], ids=["built in", "preset"])
+@pytest.mark.sweep(1)
 async def test_a_server_that_sleeps_beyond_its_timeout_responds(tmp_path, monkeypatch, is_preset):
     if is_preset and missing("llama-server"):
         pytest.skip("llama-server is not installed")
