@@ -310,6 +310,8 @@ def test_the_values_of_the_previous_release_are_accepted(values):
         ("ingress.hosts={a.example.com},ingress.grpcHosts={a.example.com}", "grpcHosts"),
         ("workers.resources.requests.memory=16Gi", "limits.memory"),
         ("workers.resources.limits.cpu=1500m", "requests.cpu"),
+        ("pools.big.resources.limits.memory=8GB", "8GB"),
+        ("models=models.a.preset = 'sglang'", "limits.memory"),
         ("gateway.resources.limits.memory=200M", "gateway.resources"),
         ("pools.big.resources.requests.memory=2Gi,pools.big.resources.limits.memory=1Gi", "pools.big.resources"),
         ("workers.resources.limits.nvidia\\.com/gpu=1,models=models.a.preset = 'vllm'", "limits.memory"),

@@ -68,7 +68,7 @@ def explain(
         str,
         typer.Argument(
             metavar="[REQUEST_ID]",
-            help="Request ID (see `roost generate --json`). Omit it to list recent requests.",
+            help="A response's `x-request-id`, or the ID from `roost generate --json`. Omit it to list recent requests.",
             show_default=False,
             autocompletion=requests,
         ),

@@ -9,10 +9,12 @@ from typing import NoReturn
 
 import typer
 
+from roost.cli.extras import missing_extra
 from roost.cli.runner import require_extras
 from roost.infra.process.startup import python_module
 
 PASS_THROUGH = {"ignore_unknown_options": True, "allow_extra_args": True, "allow_interspersed_args": False}
+_SERVICES = ("roost.coordinator", "roost.gateway", "roost.gossip", "roost.worker")
 
 
 def register(app: typer.Typer) -> None:
@@ -57,6 +59,9 @@ def experiment(context: typer.Context) -> None:
 
 def exec_module(package: str, arguments: list[str]) -> NoReturn:
     """Replace this process with `python -m package`, or exit if its dependencies are missing."""
-    require_extras(package)
+    # The extra `sim` adds only plots and statistics to the services, and its commands import those late.
+    is_help = not {"-h", "--help"}.isdisjoint(arguments)
+    if not is_help or any(map(missing_extra, _SERVICES)):
+        require_extras(package)
     sys.stdout.flush()
     os.execv(sys.executable, python_module(package, *arguments))  # noqa: S606  # deliberately no shell

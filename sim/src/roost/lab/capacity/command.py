@@ -127,4 +127,4 @@ class _Progress:
     def __call__(self, _virtual_s: float, done: int) -> None:
         if time.monotonic() - self._printed_at >= 5:
             self._printed_at = time.monotonic()
-            print_stderr(f"{self._name}: {min(1.0, done / max(1, self._requests)):.0%}")
+            print_stderr(f"Simulating {self._name}: {min(1.0, done / max(1, self._requests)):.0%} done")

@@ -91,7 +91,7 @@ def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent]
         sizes = dict.fromkeys(bases.values(), 1)
     kept = [each for each in wanted if sizes.get(bases.get(each.model, ""))]
     if (served := sum(each.outcome == "ok" for each in kept)) < MIN_REQUESTS:
-        why = f"covers {served} served requests for the workers' models, but a replay needs at least {MIN_REQUESTS}"
+        why = f"the period has {count_text(served, 'served request')} for the workers' models, but a replay needs at least {MIN_REQUESTS}"
         raise InvalidField("since", f"{why}; choose a longer period, or come back when the gateways have served more")
     first, last = kept[0].at, max(each.at + each.queued_s + each.load_s for each in kept)
     pinned = {name for worker in workers for name, status in worker.models.items() if status.is_pinned and sizes.get(name)}

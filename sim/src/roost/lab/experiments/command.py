@@ -20,7 +20,6 @@ from rich.text import Text
 from roost.cli.output.tables import console_for
 from roost.cluster.errors import RoostError
 from roost.lab.experiments import agents, evenness, faults, foresight, migration, performance, reality
-from roost.lab.experiments.reporting.report import write
 from roost.lab.experiments.reporting.result import ExperimentResult, Progress
 from roost.lab.experiments.rules import workloads
 from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, HYBRID, RunSpec, Setup
@@ -31,6 +30,7 @@ from roost.scheduler.registry import policy_factory
 from roost.sim.load.clients import Delays
 from roost.sim.records import RunRecord
 from roost.sim.trace_files.table import UnreadableTrace
+lazy from roost.lab.experiments.reporting.report import write  # --help works without the extra `sim`
 
 SIMULATOR: Final = "the simulator"
 PROCESSES: Final = "real processes on one machine"

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean, stdev
 
-from scipy.special import stdtrit as student_quantile  # scipy.stats takes 1 s longer to import
+lazy from scipy.special import stdtrit as student_quantile  # scipy.stats takes 1 s longer to import
 
 CONFIDENCE = 0.95
 
