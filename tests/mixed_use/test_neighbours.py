@@ -17,7 +17,7 @@ SUPPORT = Path(__file__).parents[1] / "support"
 FIRST, _, LAST = os.environ.get("ROOST_TEST_SEEDS", "1-10").partition("-")
 BATCHES = [(seeds[0], seeds[-1]) for seeds in batched(range(int(FIRST), int(LAST or FIRST) + 1), 20, strict=False)]  # imports take 2 s
 if "ROOST_TEST_SEEDS" not in os.environ:  # each of these has found another fault
-    BATCHES += [(seed, seed) for seed in (104, 325, 1002, 1193, 3050, 3274, 3280, 3367, 3416, 4045, 4226, 4455, 4457, 5039, 5447)]
+    BATCHES += [(seed, seed) for seed in (104, 325, 1002, 1193, 3050, 3274, 3280, 3367, 3416, 4045, 4226, 4455, 4457, 5039, 5447, 6278)]
 
 
 @pytest.mark.parametrize(("first", "last"), BATCHES)

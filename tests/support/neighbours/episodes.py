@@ -114,6 +114,7 @@ async def long_prompt(world):
         for model in serving(world)
         for tokens in (38_000, 60_000, 100_000, 120_000)
         if model.kind.route == CHAT and tokens < model.kind.context and any(model.fits(card, tokens) for card in world.cards)
+        if not (model.size_bytes or model.fraction) or holds_where_it_runs(world, model, tokens)
     ]
     if cases:
         model, tokens = world.rng.choice(cases)

@@ -142,6 +142,8 @@ class Neighbourhood(World):
             return  # the same, on any card
         failed_on = {card.worker for each in model.servers if each.exit_code == 1 and model.fault for card in each.cards}
         rooms = [card for card in self.cards if card.worker not in failed_on and self.has_room(model, card, tokens)]
+        if self.episode == "long_response":  # a response that has begun grows where it is
+            rooms = [card for card in rooms if card.worker == server.cards[0].worker]
         detail = f"{server} is evicted for {tokens} tokens to {model.name}, which has room on {', '.join(map(str, rooms))}"
         if is_in_use:
             self.check(not rooms, NO_WISH, detail)
@@ -153,7 +155,9 @@ class Neighbourhood(World):
         if server.can_sleep and len(server.cards) == 1 and waiting and len(waiting) == 1:
             [card], [(model, tokens)] = server.cards, waiting
             awake_bytes = sum(each.given_bytes for each in self.on(card) if each is not server and not each.is_asleep)
-            needed_bytes = model.generous_bytes(card, max(tokens, model.longest_tokens)) + SLEEPER_BYTES * len(self.on(card))
+            waking_bytes = [each.given_bytes for each in model.running if each.is_asleep and card in each.cards]  # it keeps its size
+            own_bytes = max([model.generous_bytes(card, max(tokens, model.longest_tokens)), *waking_bytes])
+            needed_bytes = own_bytes + SLEEPER_BYTES * len(self.on(card))
             could_sleep = self.parking != "none" or awake_bytes + needed_bytes + RESERVE_BYTES <= card.usable
             self.check(not could_sleep, SLEEPS, f"{server} is stopped for {model.name}")
 

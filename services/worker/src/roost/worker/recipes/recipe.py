@@ -68,7 +68,8 @@ def recipe_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelRecipe:
     if sizing is not None:  # it may have learned more since its start
         size = size._replace(context_limit=sizing.common.context_limit, reachable_tokens=sizing.common.reachable_tokens)
     sized = _recipe_with(replace(spec, auto_size=size, size_bytes=size.size_bytes), entry, facts, machine)
-    return replace(sized, sizing=sizing)
+    is_outgrown = size.gpus and sizing is None and facts.gpu.started is None  # the GPUs' capacity has shrunk since the size was chosen
+    return whole if is_outgrown else replace(sized, sizing=sizing)
 
 
 def _recipe_with(spec: ModelSpec, entry: ModelSpec, facts: Facts, machine: Machine) -> ModelRecipe:
