@@ -123,7 +123,7 @@ def test_a_full_queue_rejects_with_the_expected_wait_for_a_free_position() -> No
     slots.admit(job(residency("a", is_ready=False)), 0.0)
     assert slots.is_full
     rejection = slots.queue_full_error(2.5)
-    assert "1 requests wait for 1 slots" in str(rejection)
+    assert "1 requests wait for 1 slot" in str(rejection)
     assert rejection.retry_after_s == 2.5
 
 

@@ -90,7 +90,7 @@ def _check_worker(worker: WorkerSnapshot, wall_s: float) -> Iterator[Finding]:
         )
     if state.queue_depth > MAX_QUEUED_PER_SLOT * state.slots:
         fix = "add workers, or replicas of the busiest models: `roost load MODEL --replicas N`"
-        yield warning(f"{name} has {count_text(state.queue_depth, 'queued request')} for {count_text(state.slots, 'slot')}", fix)
+        yield warning(f"{state.queue_depth} requests are queued on {name}, which has {count_text(state.slots, 'slot')}", fix)
     yield from _check_replicas(state)
 
 
