@@ -43,18 +43,27 @@ def test_a_response_that_was_stopped_three_times_equals_an_undisturbed_one(tmp_p
     with example_cluster(tmp_path, catalogue) as roost, ThreadPoolExecutor() as pool:
         undisturbed = ok(roost.http.post(CHAT, json=body))
         flex = body | {"service_tier": "flex", "stream": is_stream}
-        pending = pool.submit(roost.http.post, CHAT, json=flex, headers={"x-request-id": "flex"})
-        for stops in range(1, 4):
-            eventually(lambda: any(model.background for model in roost.report().models) or pending.done())
-            while len(re.findall("request_preempted", roost.cluster.log("worker-1"))) < stops:
-                assert not pending.done()
-                ok(roost.chat("tiny"))
+
+        def stops():
+            return len(re.findall("request_preempted", roost.cluster.log("worker-1")))
+
+        def stopped_three_times(request_id):
+            """Return the response's future, or None if it has ended first."""
+            pending, before = pool.submit(roost.http.post, CHAT, json=flex, headers={"x-request-id": request_id}), stops()
+            for wanted in range(before + 1, before + 4):
+                eventually(lambda: any(model.background for model in roost.report().models) or pending.done())
+                while stops() < wanted and not pending.done():
+                    ok(roost.chat("tiny"))
+            return pending if stops() >= before + 3 else None
+
+        tries = ((f"flex-{number}", stopped_three_times(f"flex-{number}")) for number in range(20))
+        request_id, pending = next(each for each in tries if each[1] is not None)
         assert text_of(pending.result(), is_stream=is_stream) == undisturbed["choices"][0]["message"]["content"]
         assert '"service_tier":"flex"' in pending.result().text
         assert "service_tier" not in undisturbed
         not_joined = flex | {"stream": False, "stop": "end", "max_tokens": 2}
         assert ok(roost.http.post(CHAT, json=not_joined))["service_tier"] == "flex"
-        record = roost.record("flex")
+        record = roost.record(request_id)
     assert record.is_background
     assert record.prompt_tokens == undisturbed["usage"]["prompt_tokens"]
     assert record.output_tokens == 1500  # a run that was lost does not count

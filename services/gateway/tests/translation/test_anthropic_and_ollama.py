@@ -83,6 +83,8 @@ class StandInHandler(BaseHTTPRequestHandler):
             time.sleep(server.delay_s)
             self.reply(404, {"detail": "Not Found"})
         elif body.get("stream"):
+            if all(path != MESSAGES for path, _ in server.requests):  # the worker remembers that route's 404 from another test
+                time.sleep(server.delay_s)
             choices = [*({"delta": delta} for delta in server.deltas), *([{"delta": {}, **server.end}] if server.end else [])]
             events = [*({"choices": [choice]} for choice in choices), {"choices": [], "usage": USAGE}]
             self.reply(200, "".join(f"data: {json.dumps(event)}\n\n" for event in events) + "data: [DONE]\n\n", "text/event-stream")

@@ -16,13 +16,16 @@ Only long prompts take `activations=BYTES` of each card, by default 1 GB with `k
 With their sleep flags it also has their sleep routes, which move that memory to the host. `refuse=PATH` makes such a route fail.
 """
 
+import fcntl
 import itertools
 import json
 import os
 import runpy
 import signal
+import struct
 import subprocess
 import sys
+import termios
 import threading
 import time
 from http.server import BaseHTTPRequestHandler
@@ -239,8 +242,15 @@ class Handler(BaseHTTPRequestHandler):
         self.send_response(200)
         self.send_header("content-type", "text/event-stream")
         self.end_headers()
-        for event in [*map(json.dumps, events), "[DONE]"]:
+        for number, event in enumerate([*map(json.dumps, events), "[DONE]"]):
             self.wfile.write(f"data: {event}\n\n".encode())
+            if not number:  # a real stream has begun long before it ends
+                self.wait_until_read()
+
+    def wait_until_read(self):
+        while sys.platform == "linux" and struct.unpack("i", fcntl.ioctl(self.connection, termios.TIOCOUTQ, bytes(4)))[0]:
+            time.sleep(0.01)
+        time.sleep(0.3)
 
     def freeze(self, body):
         """Stop generating for good. As with vLLM, GET requests still succeed and streams still get their headers."""
